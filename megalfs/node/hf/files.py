@@ -166,10 +166,15 @@ class HubFiles:
         self._stop.set()
         await self._tasks.close()
         for oid, download in list(self._coming.items()):
-            self.is_spoiled(oid)  # records a refutation that no client saw
-            await download.reading.close()
+            await self._close(oid, download)
         while self._failed:
             await self._failed.pop().reading.close()
+
+    async def _close(self, oid: Oid, download: _Download) -> None:
+        """Stops a download, and records the refutations that no client saw. The stop itself can cause one."""
+        self._note_refutations(oid, download)
+        await download.reading.close()
+        self._note_refutations(oid, download)
 
     def link_into_cache(self, wanted: WantedFile) -> None:
         """Links a file that is elsewhere on this disk into the cache, so that clients need not download it. Blocks.
@@ -470,9 +475,8 @@ class HubFiles:
             self._failed.remove(download)
             await download.reading.close()
         elif self._coming.get(wanted.oid) is download:
-            self.is_spoiled(wanted.oid)  # records a refutation that no client saw
             del self._coming[wanted.oid]
-            await download.reading.close()
+            await self._close(wanted.oid, download)
             await asyncio.to_thread(self._finish, wanted)
             download.is_finished.set()
 

@@ -558,7 +558,12 @@ class HubGateway:
             return web.Response(status=status_code, headers=headers, body=content[start:stop])
         async with signs_of_life(request):
             if keeps_all_bytes(request) or joins_ranges(request, span, file.size):
-                await self._files.prove(wanted)
+                was_here = not wanted.is_hub_away
+                try:
+                    await self._files.prove(wanted)
+                finally:
+                    if was_here:
+                        self._sent_at[wanted.repo] = self._node.now()
             held = await self._files.held(wanted)
         if held is not None:
             await for_asker(self._files.link_into_cache, wanted)

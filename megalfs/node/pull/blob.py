@@ -84,6 +84,7 @@ class Pull:
         self.came = asyncio.Event()
         self.is_read = is_read
         self.unchecked: list[tuple[Manifest, Bitfield]] = []
+        self._replaced: set[ManifestId] = set()  # those of `unchecked` that another manifest has followed
         self._node = node
         self._wake = asyncio.Event()
         self._sources = BlobSources(node, request, self._wake.set)
@@ -176,11 +177,13 @@ class Pull:
                     pass
             if self.unchecked:
                 self.refuted.update(await self._file.stop.run(self._contradicted))
+                self._replaced.clear()
             return self.request.target
         except MegalfsError as error:
             self._node.swarms.totals.failed(error.exit_code)
             raise
         finally:
+            self.refuted.update(self._replaced)  # nothing can check them any more
             await to_the_end(self._close())
 
     def _contradicted(self) -> list[ManifestId]:
@@ -275,6 +278,7 @@ class Pull:
         return outcome is Outcome.PROVEN
 
     async def _attempt_manifest(self, candidate: Candidate, manifest: Manifest) -> Outcome:
+        self._replaced.update(each.id for each, _ in self.unchecked if each.id != manifest.id)
         partial = await self._file.stop.run(self._file.open, manifest)
         attempt = Attempt(
             self._node,

@@ -85,6 +85,7 @@ class Reading:
         self._size = request.size
         self._fds: dict[ManifestId | None, int] = {}  # by attempt; None: the finished file
         self._fd = -1
+        self._read: set[ManifestId] = set()
 
     def _named(self) -> None:
         if not self._pull.unchecked:  # otherwise the last byte waits for the pull's end
@@ -107,6 +108,7 @@ class Reading:
             if size > 0:
                 manifest, fd = self._pull.read_from()
                 if manifest not in self._fds:
+                    self._read.add(manifest)
                     self._fds[manifest] = os.dup(fd)  # the attempt may end while a client reads
                 if self._last.end == self._size and None not in self._fds:
                     self._fds[None] = os.dup(fd)  # a client's copy may take the name before the pull ends
@@ -129,7 +131,7 @@ class Reading:
     @property
     def refutations(self) -> int:
         """How many attempts gave bytes to readers, and then failed the proof."""
-        return len(self._fds.keys() & self._pull.refuted)
+        return len(self._read & self._pull.refuted)
 
     @property
     def is_alone(self) -> bool:

@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
+from http.client import IncompleteRead
 from pathlib import Path
 from random import Random
+from urllib.request import urlopen
 
 import pytest
 from hub_nodes import get, hub_node
 from stand_in_hub import StandInHub
 
+from megalfs.errors import SpaceError
 from megalfs.net.limiter import RateLimiter
+from megalfs.node.hf.gateway import HubGateway
+from megalfs.node.hf.stream import HubStream
 
 WEIGHTS = Random(6).randbytes(3 << 20)
 FILE = "/acme/minilm/resolve/main/model.safetensors"
@@ -51,5 +56,58 @@ def test_a_client_that_never_drops_bytes_gets_only_proven_ones(
             assert (await get(node, FILE, User_Agent=agent)).body == WEIGHTS
             assert hub.flips is None
             assert (await get(node, FILE, User_Agent=agent, Range="bytes=2000-")).status == 206
+
+    asyncio.run(run())
+
+
+def test_wrong_bytes_are_not_continued_after_the_disk_fails(tmp_path, hub, monkeypatch):
+    """The node's file has been repaired, so its hash says nothing about the sent bytes."""
+    wait = HubStream.wait
+    sent = asyncio.Event()
+
+    async def repair_and_fail(self, offset):
+        if not offset:
+            await wait(self, 2000)
+            return 2000
+        await sent.wait()
+        os.pwrite(self.fileno(), WEIGHTS[:2000], 0)
+        self.refutations = 1
+        raise SpaceError("the disk is full")
+
+    monkeypatch.setattr(HubStream, "wait", repair_and_fail)
+    monkeypatch.setattr(HubStream, "_commit", lambda *_: None)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            with await asyncio.to_thread(urlopen, f"http://127.0.0.1:{node.port}{FILE}") as response:
+                assert await asyncio.to_thread(response.read, 2000) != WEIGHTS[:2000]
+                sent.set()
+                with pytest.raises((IncompleteRead, ConnectionError)):
+                    await asyncio.to_thread(response.read)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("agent", ["Wget/1.21.3", "llama-cpp"])
+def test_a_client_that_waits_for_the_proof_outlasts_an_outage(tmp_path, hub, monkeypatch, agent):
+    may_be_brief = HubGateway._may_be_brief
+
+    def go_down(offset):
+        if offset > 1 << 20:
+            hub.is_down = True
+            raise OSError
+
+    async def decide_and_return(*args):
+        goes_on = await may_be_brief(*args)
+        hub.is_down, hub.before_block = False, lambda _: None
+        return goes_on
+
+    hub.flips, hub.before_block = None, go_down
+    monkeypatch.setattr(HubGateway, "_may_be_brief", decide_and_return)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            reply = await get(node, FILE, User_Agent=agent)
+            assert (reply.status, reply.body == WEIGHTS) == (200, True)
 
     asyncio.run(run())

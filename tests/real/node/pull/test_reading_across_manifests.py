@@ -1,7 +1,9 @@
 """A reader learns of wrong bytes that a later attempt has replaced in the same file."""
 
 import asyncio
+from contextlib import nullcontext
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from adversaries import plain_origin
@@ -10,6 +12,7 @@ from nodes import place, publish, running
 
 from megalfs.core.pull import plan
 from megalfs.core.sources import Sources
+from megalfs.errors import SpaceError
 from megalfs.net import reach
 from megalfs.net.limiter import RateLimiter
 from megalfs.node.pull.reading import Reading
@@ -18,8 +21,14 @@ from megalfs.node.pull.request import PullRequest
 CONTENT = Random(1).randbytes(24 << 20)
 
 
-@pytest.mark.parametrize("head", [CONTENT[:5], b"wrong"], ids=["right", "wrong"])
-def test_a_starved_attempt_is_checked_at_the_end(tmp_path, monkeypatch, head):
+@pytest.mark.parametrize(
+    ("head", "error"),
+    [(CONTENT[:5], None), (b"wrong", None), (b"wrong", SpaceError("full"))],
+    ids=["right", "wrong", "wrong, and the pull fails"],
+)
+def test_a_starved_attempt_is_checked_at_the_end(tmp_path, monkeypatch, head, error):
+    if error:
+        monkeypatch.setattr("megalfs.node.pull.placing.Placement.commit", Mock(side_effect=error))
     watch = plan.watch
 
     def leave_growing(view, attempt):
@@ -41,13 +50,16 @@ def test_a_starved_attempt_is_checked_at_the_end(tmp_path, monkeypatch, head):
             await reading.wait(0)
             assert reading.read(0, len(head)) == head
             reading._pull._sources.offers.add([place(ann)])
-            await reading.wait(len(CONTENT) - 1)
+            with pytest.raises(SpaceError) if error else nullcontext():
+                await reading.wait(len(CONTENT) - 1)
             refutations = reading.refutations
             await reading.close()
+            assert reading.refutations == refutations
             return refutations
 
     with plain_origin({"/model": head + CONTENT[len(head) :]}) as origin:
         origin.limiter = RateLimiter(1 << 20)
         reach.name([origin.url("/model")])
         assert asyncio.run(run(origin.url("/model"))) == (head == b"wrong")
-    assert (tmp_path / "got").read_bytes() == CONTENT
+    if not error:
+        assert (tmp_path / "got").read_bytes() == CONTENT
