@@ -510,3 +510,27 @@ def test_calls_written_for_safetensors_work_unchanged(hub: StandInHub, tmp_path:
                 assert isinstance(part, np.ndarray)
                 assert part.flags.c_contiguous
                 assert np.array_equal(part, array[index])
+
+
+@pytest.mark.parametrize(("named", "pulled"), [("a[1].txt", b"1"), ("a[12].txt", b"2"), ("d[1]", b"3")])
+def test_a_pull_prefers_a_name_to_the_same_pattern(hub, named, pulled):
+    hub.add("acme/m", {"a[1].txt": b"1", "a1.txt": b"2", "d[1]/x": b"3", "d1": b"4"})
+    assert [file.path.read_bytes() for file in megalfs.pull(f"hf://acme/m/{named}").files] == [pulled]
+
+
+@pytest.mark.parametrize("link", ["hf", "hf/hub", "hf/hub/models--acme--minilm"])
+def test_a_dangling_cache_names_its_goal(hub, tmp_path, link):
+    (tmp_path / link).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / link).symlink_to(tmp_path / "unmounted/cache")
+    with pytest.raises(megalfs.MegalfsError, match="unmounted"):
+        megalfs.snapshot_download("acme/minilm")
+
+
+def test_an_outage_returns_the_newer_commit_of_a_plain_client(hub, tmp_path, monkeypatch):
+    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
+    monkeypatch.setenv("MEGALFS_HUB_UPSTREAM", hub.url)
+    megalfs.snapshot_download("acme/minilm")
+    new = fill_cache(tmp_path / "hf/hub", "acme/minilm", hub.add("acme/minilm", {"config.json": b"[]"}))
+    hub.is_down = True
+    place = megalfs.snapshot_download("acme/minilm")
+    assert (Path(place).name, (new.parents[1] / "refs/main").read_text()) == (new.name, new.name)

@@ -102,8 +102,18 @@ def mapped_error(error: OSError, what: str) -> MegalfsError:
     if error.errno in (errno.ENOENT, errno.ENOTDIR):
         return NotFoundError(line)
     if error.errno in _NONSENSE:
-        return UsageError(line)
+        return _dangling_link(error, what) or UsageError(line)
     return StoreError(line, hint=short.hint if (short := shortage(error)) else None)
+
+
+def _dangling_link(error: OSError, what: str) -> UsageError | None:
+    """Explains the "file exists" of a directory that cannot be made, since a broken symlink has its name."""
+    if error.errno == errno.EEXIST and isinstance(error.filename, str) and not error.filename2:
+        with contextlib.suppress(OSError):
+            if (link := Path(error.filename)).is_absolute() and not link.exists():
+                text = f"{what}: {str(link)!r} leads to {str(link.readlink())!r}, which does not exist"
+                return UsageError(text, hint="mount its disk, or remove the symlink")
+    return None
 
 
 def _lacks_inodes(error: OSError, what: str) -> bool:

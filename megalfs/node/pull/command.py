@@ -435,6 +435,8 @@ class PullSet:
                 job.done(await look_at(os.path.getsize, job.target), job.pull.tally())
                 self._notes += job.pull.notes
                 job.pull = None  # it holds some 20 kB, and a directory may have 100,000 files
+                if job.on_downloaded is not None:
+                    await self._stop.run(job.on_downloaded)
             except MegalfsError as error:
                 job.error = error
                 self._has_waited_in_vain |= isinstance(error, NotFoundError | TemporaryError)

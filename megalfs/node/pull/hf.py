@@ -94,6 +94,7 @@ class HfPull:
         self._small_found: set[Oid] = set()  # small files from caches, if the Hub is another endpoint
         self._stray_links: dict[str, Path] = {}  # the user's symlinks that `--force` replaces, by file
         self._blob_links: dict[Path, Path] = {}  # blobs that are symlinks, and where they lead
+        self._unshown: list[HfFile] = []  # see `_show_early`
         self._marked: list[Path] = []  # see `_is_users`
         self._outdated: dict[str, bool] = {}  # see `_follows_the_hub`
         self._recorded: dict[str, Oid] = {}  # by file: the indexed blob at a target that is not written yet
@@ -162,6 +163,7 @@ class HfPull:
         jobs = each_in_daemon_thread(self._counted_job, missing, at_once=READ_AT_ONCE)
         read = dict(zip(missing, jobs, strict=True))
         self._jobs = [(file, read.get(file) or self._job_or_fault(file)) for file in files]
+        self._unshown = [file for file, job in self._jobs if job.final is not None]
         if not commit.is_restricted and self._may_give_out:
             self._node.give_out([file.oid for file in files if file.oid is not None])
         jobs = [job for _, job in self._jobs]
@@ -223,6 +225,21 @@ class HfPull:
                 for _ in range(TRIES_MAX):
                     if take_up(store, job.target.resolve(), job.wanted.oid):
                         break
+
+    def _show_early(self, file: HfFile) -> None:
+        """Links a downloaded file and the small ones, in case the pull is interrupted. `finish` reports errors.
+
+        `hf cache` counts only linked blobs, and prunes a snapshot without a ref. An existing ref stays until the end,
+        so that the earlier version still loads.
+        """
+        assert self._listing is not None
+        cache, repo, revision = self._access.cache, self._target.repo, self._target.revision
+        small, self._unshown = self._unshown, []
+        with suppress(MegalfsError, OSError):
+            for each in (file, *small):
+                cache.show(repo, self._listing.commit.id, each)
+            if cache.commit(repo, revision) is None:
+                cache.set_ref(repo, revision, self._listing.commit.id)
 
     def finish(self) -> None:
         """Links the pulled files into the snapshot, and writes the ref."""
@@ -495,6 +512,8 @@ class HfPull:
         job = Job(wanted, target, is_pointer=is_replaceable, shown=shown, found=found, refusal=refusal)
         job.planned = planned
         job.on_write = partial(self._note_written, file)
+        if shown is not None:
+            job.on_downloaded = partial(self._show_early, file)
         return job
 
     def _small_job(self, file: HfFile, target: Path, is_replaceable: Callable[[], bool]) -> Job:

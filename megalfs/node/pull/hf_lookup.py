@@ -44,6 +44,8 @@ class HfLookup:
         """`others` and `cached` stand in for the Hub while it is away."""
         hub, self._answers = access.hub, HubAnswers(others)
         known = KnownHub(hub.url, hub.token, hub.proxies, answers=self._answers, cached=cached)
+        if access.directory is None:
+            known = replace(known, own_commit=access.cache.commit)
         self.access = replace(access, hub=known)
         self.is_upstream = others is not None
 

@@ -59,6 +59,7 @@ class Job(Struct, eq=False):
     found: Path | None = None  # a local file that may be this blob
     refusal: MegalfsError | None = None  # raised unless `found` is this blob: the target is the user's
     on_write: Callable[[], None] | None = None  # called before the target is created or replaced
+    on_downloaded: Callable[[], None] | None = None  # called after its own pull; blocks
     pull: FileFetcher | None = None
     final: Tally | str | None = None  # the `source` of `done`
     error: MegalfsError | None = None

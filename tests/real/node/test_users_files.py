@@ -2,8 +2,10 @@
 
 import os
 import shutil
+import signal
 from pathlib import Path
 from random import Random
+from threading import Event
 
 import pytest
 from hub_nodes import fill_directory, oid_of
@@ -304,3 +306,15 @@ def test_a_directory_of_a_branch_is_pulled_offline_by_its_commit(ann, hub):
     ann.environ["HF_HUB_OFFLINE"] = "1"
     assert len(ann.ok("pull", f"{MODEL}@{commit}", "-o", "work").out.splitlines()) == len(OLD)
     assert ann.run("pull", f"{MODEL}@{'0' * 40}", "-o", "work").code == 3
+
+
+def test_an_interrupted_pull_shows_its_finished_files(ann, hub):
+    """`hf cache` neither counts nor prunes a blob without a link. It prunes a snapshot without a ref."""
+    hub.add(NAME, OLD | {"z.safetensors": Random(4).randbytes(30_000_000)})
+    cache, go = ann.directory / "hub", Event()
+    hub.before_block = lambda offset: offset > 20_000_000 and go.wait(60)
+    pull = ann.start("pull", MODEL)
+    wait_until(lambda: any(cache.glob("*/refs/main")), "the first shard has arrived")
+    pull.stop(signal.SIGKILL)
+    go.set()
+    assert {path.name for path in cache.glob("*/snapshots/*/*")} == {SMALL, LARGE}
