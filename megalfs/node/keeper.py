@@ -67,6 +67,7 @@ from megalfs.store.versions import (
     Room,
     changed_links,
     disk_of,
+    follow_keep_dir,
     free_space,
     has_other_record,
     indexed_path,
@@ -138,7 +139,8 @@ class Keeper:
         self._settings = node.settings
         self._directory = node.settings.keep_dir or str(node.store.root.host / "models")
         self._notes = KeepRecords.read(node.store.root)
-        self._notes.respell(self._directory)
+        moved = follow_keep_dir(node.store, self._notes.versions, self._directory)
+        self._notes.respell(self._directory, moved)
         self._former = by_location(self._notes.versions).keys() - by_location(self._all_subscriptions())
         self._troubles = Troubles(node.now)
         self._follower = Follower(node, hub, self._troubles, changed=self._wake_up)
@@ -154,7 +156,7 @@ class Keeper:
         self._room = asyncio.Lock()  # keeps two fetches from reserving the same free space
         self._planning = asyncio.Lock()  # keeps a plan from linking or fetching a version during its removal
         self._writing = asyncio.Lock()
-        self._changes = self._written = 0  # changes to the notes: made, and saved to disk
+        self._changes, self._written = len(moved), 0  # changes to the notes: made, and saved to disk
         self._wake = asyncio.Event()
         self._changed = asyncio.Event()  # set and replaced after each pass
         self._tasks = Tasks()

@@ -7,6 +7,7 @@ and nodes still serve it. But a command resolves the symlink, and so looks for a
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -109,7 +110,8 @@ def follow_move(store: Store, path: Path, *, is_download: bool = False) -> None:
     above = {each for folder in {file.parent for file in files} for each in (folder, *folder.parents)}
     for old in trees.keys() | {each for each in above if each != real == real_path(each)}:
         move_marks(store.root, old, real)
-    _move_files(store, files)
+    resolved = cache(real_path)
+    _move_files(store, files, lambda old: resolved(old.parent) / old.name)
     for old, oid in trees.items():
         with index.change():
             store.drop_directory(oid, old)
@@ -117,13 +119,25 @@ def follow_move(store: Store, path: Path, *, is_download: bool = False) -> None:
                 store.record_directory(oid, path)
 
 
-def _move_files(store: Store, files: dict[Path, Oid]) -> None:
+def record_move(store: Store, old: Path, new: Path) -> None:
+    """As `follow_move`, for a move that has left no symlink."""
+    files = dict(store.index.below(old))
+    if (found := store.index.place_at(old)) is not None:
+        files[old] = found[0]
+    move_marks(store.root, old, new)
+    _move_files(store, files, lambda each: new / each.relative_to(old))
+    if (oid := store.index.directory_at(old)) is not None:
+        with store.index.change():
+            store.record_directory(oid, new)
+            store.drop_directory(oid, old)
+
+
+def _move_files(store: Store, files: dict[Path, Oid], new_path: Callable[[Path], Path]) -> None:
     """The records keep their stamps. So a file that was copied to another disk is hashed again."""
-    resolved = cache(real_path)
     for batch in batches(files, files.__getitem__):
         with store.index.change():
             for old in batch:
-                new = resolved(old.parent) / old.name
+                new = new_path(old)
                 if (found := store.index.place_at(old)) is None:
                     continue  # another command was faster
                 move_marks(store.root, old, new)

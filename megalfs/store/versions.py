@@ -17,7 +17,7 @@ import stat
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -49,8 +49,8 @@ from megalfs.store.files import (
     real_path,
     write_atomic,
 )
-from megalfs.store.mounts import hang_error, hangs, real_unless_hanging, using
-from megalfs.store.moves import follow_move
+from megalfs.store.mounts import hang_error, hangs, is_gone, real_unless_hanging, using
+from megalfs.store.moves import follow_move, record_move
 from megalfs.store.open_files import is_any_open
 from megalfs.store.removing import remove
 from megalfs.store.stamp import ChangedError
@@ -107,16 +107,23 @@ class KeepRecords(Struct):
                 hint="delete it, and subscribe again to the names that jobs need",
             ) from error
 
-    def respell(self, keep_dir: str) -> None:
-        """Renames directories as `spelled_as` says, and joins the records that become equal."""
-        spelled = cache(partial(spelled_as, keep_dir))
+    def respell(self, keep_dir: str, moved: Collection[str] = ()) -> None:
+        """Renames directories as `spelled_as` says, and joins the records that become equal.
+
+        Args:
+            moved: further directories that become `keep_dir`.
+        """
+        spelled = cache(lambda each: keep_dir if each in moved else spelled_as(keep_dir, each))
         versions = [replace(each, directory=spelled(each.directory)) for each in self.versions]
         joined = {each.path: each for each in versions}
         joined |= {each.path: each for each in versions if each.is_whole}
         self.versions = list(joined.values())
         wishes = [replace(each, directory=spelled(each.directory)) for each in self.subscriptions]
         self.subscriptions = list({(each.location, each.who): each for each in wishes}.values())
-        self.hooks[:] = [replace(each, directory=spelled(each.directory)) for each in self.hooks]
+        for at, hook in enumerate(self.hooks):
+            now = spelled(hook.directory)
+            path, old = (each.replace(hook.directory, now, 1) for each in (hook.path, hook.old))
+            self.hooks[at] = replace(hook, directory=now, path=path, old=old)
 
     def encode(self) -> bytes:
         """Encodes the records for `write`."""
@@ -135,6 +142,20 @@ def spelled_as(keep_dir: str, directory: str) -> str:
     if directory == keep_dir or real_unless_hanging(Path(directory)) == real_unless_hanging(Path(keep_dir)):
         return keep_dir
     return directory
+
+
+def follow_keep_dir(store: Store, versions: Collection[Version], keep_dir: str) -> set[str]:
+    """Finds the directories whose versions were moved to `keep_dir`, and records their files there."""
+    known, moved = {each.path for each in versions}, set()
+    for directory in {each.directory for each in versions} - {keep_dir}:
+        pairs = [(old, replace(old, directory=keep_dir)) for old in versions if old.directory == directory]
+        if hangs(keep_dir) or not all(is_gone(old.path) for old, _ in pairs):
+            continue
+        for old, new in pairs:
+            if new.path not in known and os.path.lexists(new.path):
+                record_move(store, indexed_path(old), indexed_path(new))
+                moved.add(directory)
+    return moved
 
 
 def recorded_versions(root: Root) -> list[Version]:

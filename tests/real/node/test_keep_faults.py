@@ -470,3 +470,35 @@ async def test_quota_holds_with_common_files(site, count):
             }.values()
         )
         assert used <= 18_000_000, [k.state for k in site.node.keeping().kept]
+
+
+@pytest.mark.parametrize("is_other_disk", [False, True])
+@with_site
+async def test_a_moved_keep_dir_needs_no_source(site, caplog, is_other_disk):
+    async with site.gpu(keep=()):
+        site.publish("one")
+        await site.post("keep")
+        await site.release("one")
+    if is_other_disk:
+        shutil.copytree("kept", "larger", symlinks=True)
+        shutil.rmtree("kept")
+    else:
+        shutil.move("kept", "larger")
+    async with site.gpu(keep=(), keep_dir=str(Path("larger").absolute()), peers=()):
+        await until(lambda: "lost files" in caplog.text or not is_other_disk)
+        await site.post("keep")
+        await until(lambda: site.kept.state != "fetching")
+        assert (read("larger/m/x"), site.kept.state, Path("kept").exists()) == ("one", "ready", False)
+    assert ("lost files" in caplog.text) == is_other_disk, "only copied files are hashed again"
+
+
+@with_site
+async def test_a_moved_keep_dir_loses_its_old_versions(site):
+    async with site.gpu():
+        await site.release("one")
+        await site.release("two")
+    shutil.move("kept", "larger")
+    async with site.gpu(keep_dir=str(Path("larger").absolute()), keep_grace=0):
+        await site.release("three")
+        await until(lambda: len(site.keeper._notes.versions) == 1)
+        assert [each.read_text() for each in Path("larger").glob(".versions/m/*/x")] == ["three"]
