@@ -135,8 +135,9 @@ class Partial:
         )
         target = target.absolute()
         check_target(target)
-        with map_os_errors(f"cannot write beside {str(target)!r}"):
+        with map_os_errors(f"cannot write in {str(root.partials)!r}"):
             register_directory(root, target.parent)
+        with map_os_errors(f"cannot write beside {str(target)!r}"):
             if below is not None:
                 directory_fd = below.open_parent(target)
             else:

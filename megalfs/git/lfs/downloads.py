@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.sources import Sources
-from megalfs.errors import MegalfsError, NotFoundError, StoreError, TemporaryError
+from megalfs.errors import MegalfsError, NotFoundError, SpaceError, StoreError, TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.holders import is_at_peer
 from megalfs.git.lfs.objects import object_path, storage_of
@@ -354,6 +354,8 @@ class Downloads:
 
 def _explained(error: MegalfsError, remotes: LfsServers, troubles: Sequence[str]) -> MegalfsError:
     """Extends an error with the sources that were asked, where each was configured, and a hint."""
+    if isinstance(error, SpaceError):
+        return error
     asked = remotes.description or "at most this LAN, because no peer or tracker is known"
     hint = "megalfs lfs init-repo --tracker URL, or: git config megalfs.peer HOST:PORT"
     if not remotes.is_empty:
