@@ -6,8 +6,11 @@ import asyncio
 import os
 import resource
 import signal
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.errors import ConfigError
 from megalfs.node.reload import reload
 
 if TYPE_CHECKING:
@@ -16,6 +19,7 @@ if TYPE_CHECKING:
     from megalfs.node.node import PeerNode
 
 FILES_MAX = 65536
+GUARDED = ("allow_keys", "keep")  # their defaults open the node, and delete its models
 
 
 def allow_many_files() -> None:
@@ -31,8 +35,17 @@ def obey_hangups(context: Context, stop: asyncio.Event, node: PeerNode) -> None:
     # Under nohup the node outlives its terminal.
     had_terminal = _has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
 
+    sources: dict[str, str] = {}
+    with suppress(ConfigError):
+        sources |= context.settings_with_sources()[1]
+
     def settings() -> Settings:
-        read = context.settings()
+        read, now = context.settings_with_sources()
+        for name in GUARDED:
+            if getattr(node.settings, name) and now[name] == "default" and _is_lost(sources.get(name, "")):
+                text = f"{sources[name]}, which set {name}, is missing or empty"
+                raise ConfigError(text, hint=f"restore the file, or write {name} = [] into it")
+        sources.update(now)
         for options in node.seed_options:
             read = options.over(read)
         return read
@@ -44,6 +57,14 @@ def obey_hangups(context: Context, stop: asyncio.Event, node: PeerNode) -> None:
             reload(node, settings)
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, obey)
+
+
+def _is_lost(source: str) -> bool:
+    """Whether the source of a setting is a file that is now missing or empty, as while an editor saves it."""
+    try:
+        return "/" in source and not Path(source).stat().st_size
+    except OSError:
+        return True
 
 
 def _has_terminal() -> bool:

@@ -40,7 +40,7 @@ class StateIntake:
         p2p: P2p,
         transfer: BundleTransfer,
         *,
-        trusted: frozenset[NodeKey],
+        trusted: Callable[[], frozenset[NodeKey]],
         lock: Callable[[RepoId], asyncio.Lock],
         changed: Callable[[RepoId], None],
     ) -> None:
@@ -52,10 +52,13 @@ class StateIntake:
         self._repos = repos
         self._p2p = p2p
         self._transfer = transfer
-        self._followed = trusted | {each.key for each in p2p.options.bootstrap}
+        self._trusted = trusted
         self._lock = lock
         self._changed = changed
         self._told_bytes = 0
+
+    def _follows(self, creator: NodeKey) -> bool:
+        return creator in self._trusted() or any(each.key == creator for each in self._p2p.options.bootstrap)
 
     async def announced(self, body: RepoBody, creator: NodeKey) -> None:
         """Handles an owner's announcement: lists an unknown repository, or schedules a sync of a followed one."""
@@ -85,7 +88,7 @@ class StateIntake:
             description=body.description,
             is_external=True,
             root=body.root,
-            is_followed=creator in self._followed,
+            is_followed=self._follows(creator),
         )
         await self._make_room(ROW_BYTES)
         await for_asker(self._repos.add, found)
@@ -139,7 +142,7 @@ class StateIntake:
             is_gone = False
         if not is_gone and (row is None or row.is_external):
             await for_asker(self._repos.learn, signed)
-            if creator in self._followed:
+            if self._follows(creator):
                 await for_asker(self._repos.follow, repo)
         if not is_gone:
             self._p2p.gossip.announce_state(signed)

@@ -70,7 +70,7 @@ class RepoSync:
         self._rounds = SyncSchedule(node.settings.sync_interval_s)
         self._intake = StateIntake(
             repos, p2p, self.transfer,
-            trusted=node.settings.trusted_keys, lock=self._lock, changed=self._changed,
+            trusted=lambda: node.settings.trusted_keys, lock=self._lock, changed=self._changed,
         )  # fmt: skip
         self.sources = BundleSources(node, repos, p2p, self.transfer, self._intake.blame)
         self.catch_up = self._intake.catch_up
@@ -85,6 +85,7 @@ class RepoSync:
         self._locks: WeakValueDictionary[RepoId, asyncio.Lock] = WeakValueDictionary()
         self._announced: dict[RepoId, RepoBody] = {}
         self._was_closed = True  # whether allow_keys was set, as it may have been in the last run
+        self._allowed: frozenset[NodeKey] = frozenset()  # allow_keys at the last check of the readers
         self._stamps: dict[RepoId, object] = {}  # our own repositories, as last published
         p2p.gossip.listener = self._learned
 
@@ -131,6 +132,7 @@ class RepoSync:
         self._withdraw_removed(repos)
         if not is_external:
             await asyncio.to_thread(self._name_private, repos)
+            await asyncio.to_thread(self._warn_of_other_readers, repos)
         for repo in [each for each in repos if each.is_external is is_external]:
             try:
                 if not repo.is_external:
@@ -200,6 +202,17 @@ class RepoSync:
                     repos=names,
                     hint=hint,
                 )
+
+    def _warn_of_other_readers(self, repos: Sequence[Repo]) -> None:
+        """Names the readers that `allow_keys` lacks, at the start and after a change. Blocks."""
+        before, self._allowed = self._allowed, self._node.settings.allow_keys
+        if not self._allowed or self._allowed == before:
+            return
+        for repo in (each for each in repos if not each.is_external):
+            listed = {*self._repos.access.readers(repo.id), *self._repos.access.writers(repo.id)}
+            if keys := " ".join(sorted(map(str, listed - self._allowed - {repo.creator}))):
+                text = "keys outside allow_keys can read %s from its copies; to end that: megalfs repo forbid %s %s"
+                log.warning(text, repo.name, repo.id, keys)
 
     def _restrict_to_allow_keys(self, repo: Repo) -> bool:
         """Restricts our own public repository to `allow_keys`, if set, so that copies enforce it too. Blocks.

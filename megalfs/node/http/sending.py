@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 SEND_BLOCK_BYTES = 4 << 20
 COPY_BLOCK_BYTES = 1 << 20
+LIMITED_BLOCK_S = 0.1  # with `limit_up`, a client waits for one block of each other client
 READ_AHEAD_BYTES = 128 << 10  # the read-ahead size of Linux
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})\Z")  # 2**63 has 19 digits
 
@@ -146,6 +148,8 @@ async def _send_file(
     with source.reading() as fd, nullcontext() if is_copied else os.fdopen(fd, "rb", closefd=False) as file:
         while offset < stop:
             size = min(COPY_BLOCK_BYTES if is_copied else SEND_BLOCK_BYTES, stop - offset)
+            if (rate := node.limits.all_up.rate) is not None:
+                size = min(size, math.ceil(rate * LIMITED_BLOCK_S))
             await asyncio.sleep(node.limits.all_up.debt_s(size))
             if loop.time() - checked_at >= ACCESS_CHECK_S:
                 await check_access()
