@@ -580,8 +580,8 @@ class Node:
         try:
             return await StopSignal().run(self.start)
         except asyncio.CancelledError:
-            await asyncio.to_thread(self.close)
+            await StopSignal().run(self.close)
             raise
 
     async def __aexit__(self, *_error: object) -> None:
-        await asyncio.to_thread(self.close)
+        await StopSignal().run(self.close)

@@ -231,11 +231,13 @@ async def _share(node: PeerNode, options: PullOptions) -> None:
 
 
 async def _report(pulls: PullSet, on_progress: Callable[[Snapshot], None]) -> None:
-    loop = asyncio.get_running_loop()
+    """Reports less often while reports are slow. A single slow one may only have waited for a core."""
+    loop, took_s = asyncio.get_running_loop(), 0.0
     while True:
         started = loop.time()
         on_progress(pulls.snapshot())
-        await asyncio.sleep(max(PROGRESS_INTERVAL_S, (loop.time() - started) / REPORT_SHARE_MAX))
+        before_s, took_s = took_s, loop.time() - started
+        await asyncio.sleep(max(PROGRESS_INTERVAL_S, min(before_s, took_s) / REPORT_SHARE_MAX))
 
 
 async def run_node(

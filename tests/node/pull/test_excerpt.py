@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import threading
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import product
@@ -206,6 +207,8 @@ def test_a_killed_pull_resumes(machine: Megalfs, hub: StandInHub, is_damaged: bo
         ("pull", "hf://acme/one", "--layers", "0-3", "--no-discover", "--no-share"),
     )
     size = len(FILES["consolidated.safetensors"])
+    is_killed = threading.Event()  # the pull cannot end before the kill
+    hub.before_block = lambda offset: offset > 0.9 * size and is_killed.wait(60)
     killed = machine.start(*argv)
 
     def written() -> int:
@@ -215,6 +218,7 @@ def test_a_killed_pull_resumes(machine: Megalfs, hub: StandInHub, is_damaged: bo
     killed.process.send_signal(signal.SIGSTOP)  # unlike a kill, this lets the write of a block finish
     os.waitpid(killed.process.pid, os.WUNTRACED)
     killed.kill()
+    is_killed.set()
     if is_damaged:  # as by a power cut
         flip(*(machine.directory / "one").glob(".*-part"), size // 3)
     hub.limiter = RateLimiter(None)

@@ -30,6 +30,7 @@ from helpers_lfs import (
 )
 from msgspec.structs import replace
 from processes import wait_until
+from proxy import proxy
 
 from megalfs.config import Settings
 from megalfs.core.bulk import BULK_BYTES_MAX
@@ -287,16 +288,17 @@ def test_git_lfs_stopped_in_the_middle_and_run_again(new_person: NewPerson, numb
     work = ann.new_repository()
     ann.commit(work, {"a.bin": data})
     ann.git("push", "origin", "main", cwd=work)
-    bob.environ["MEGALFS_PEERS"] = ann.address
-    bob.git("clone", "-q", ann.directory / "work.git", "clone", environ={"GIT_LFS_SKIP_SMUDGE": "1"})
-    clone, log = bob.directory / "clone", bob.directory / "progress"
-    with bob.git_running("lfs", "pull", cwd=clone, environ={"GIT_LFS_PROGRESS": str(log)}) as git:
-        wait_until(lambda: fetched_bytes(log) > 4_000_000, "a third of the file")
-        os.killpg(git.pid, number)
-        assert git.wait(60) != 0
-    assert objects_in(clone / ".git") == set()
-    node = bob.node
-    bob.git("lfs", "pull", cwd=clone)
+    with proxy(ann.address, stall_after=9_000_000) as held:  # the pull cannot end before the signal
+        bob.environ["MEGALFS_PEERS"] = held.address
+        bob.git("clone", "-q", ann.directory / "work.git", "clone", environ={"GIT_LFS_SKIP_SMUDGE": "1"})
+        clone, log = bob.directory / "clone", bob.directory / "progress"
+        with bob.git_running("lfs", "pull", cwd=clone, environ={"GIT_LFS_PROGRESS": str(log)}) as git:
+            wait_until(lambda: fetched_bytes(log) > 4_000_000, "a third of the file")
+            os.killpg(git.pid, number)
+            assert git.wait(60) != 0
+        assert objects_in(clone / ".git") == set()
+        node, held.stall_after = bob.node, None
+        bob.git("lfs", "pull", cwd=clone)
     assert bob.node == node
     assert (clone / "a.bin").read_bytes() == data
     assert received(bob) < 1.25 * len(data)

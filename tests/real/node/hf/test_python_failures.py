@@ -3,7 +3,8 @@
 import subprocess
 import sys
 import threading
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -467,3 +468,19 @@ def test_a_stored_answer_does_not_undo_a_later_pull_by_commit(hub):
     hub.is_down = True
     megalfs.snapshot_download("acme/m", local_dir="model")
     assert Path("model/config.json").read_bytes() == NEW["config.json"]
+
+
+def test_a_node_is_closed_if_its_exit_is_cancelled(hub):
+    async def main():
+        loop, is_free = asyncio.get_running_loop(), threading.Event()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        async with asyncio.timeout(None) as limit, node:
+            loop.run_in_executor(None, is_free.wait, 30)
+            loop.call_later(0.1, is_free.set)
+            limit.reschedule(0)
+
+    with closing(megalfs.Node(listen="127.0.0.1:0")) as node:
+        before = set(threading.enumerate())
+        with pytest.raises(TimeoutError):
+            asyncio.run(main())
+        assert "megalfs-node" not in {each.name for each in set(threading.enumerate()) - before}
