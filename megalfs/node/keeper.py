@@ -57,6 +57,7 @@ from megalfs.node.pull.blob import joinable_pulls
 from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.name_lookup import Names, WithdrawnError
 from megalfs.node.pull.request import PullOptions
+from megalfs.node.threads import StopSignal
 from megalfs.node.troubles import Troubles
 from megalfs.store.files import map_os_errors, real_path
 from megalfs.store.mounts import MountHangError, is_gone, watched
@@ -67,9 +68,9 @@ from megalfs.store.versions import (
     Room,
     changed_links,
     disk_of,
-    follow_keep_dir,
     free_space,
     has_other_record,
+    hash_again,
     indexed_path,
     is_open,
     is_whole,
@@ -139,8 +140,8 @@ class Keeper:
         self._settings = node.settings
         self._directory = node.settings.keep_dir or str(node.store.root.host / "models")
         self._notes = KeepRecords.read(node.store.root)
-        moved = follow_keep_dir(node.store, self._notes.versions, self._directory)
-        self._notes.respell(self._directory, moved)
+        is_new_dir = self._notes.keep_dir not in {"", self._directory}
+        self._notes.set_keep_dir(node.store, self._directory)
         self._former = by_location(self._notes.versions).keys() - by_location(self._all_subscriptions())
         self._troubles = Troubles(node.now)
         self._follower = Follower(node, hub, self._troubles, changed=self._wake_up)
@@ -156,7 +157,7 @@ class Keeper:
         self._room = asyncio.Lock()  # keeps two fetches from reserving the same free space
         self._planning = asyncio.Lock()  # keeps a plan from linking or fetching a version during its removal
         self._writing = asyncio.Lock()
-        self._changes, self._written = len(moved), 0  # changes to the notes: made, and saved to disk
+        self._changes, self._written = int(is_new_dir), 0  # changes to the notes: made, and saved to disk
         self._wake = asyncio.Event()
         self._changed = asyncio.Event()  # set and replaced after each pass
         self._tasks = Tasks()
@@ -502,7 +503,7 @@ class Keeper:
             except MegalfsError:
                 # The kept names report the error, and the fleet must still list this machine.
                 self._disk = Disk(path=self._directory, total=0, free=0, ours=0)
-            for version in list(self._notes.versions):
+            for version in sorted(self._notes.versions, key=lambda each: each.left_at is not None):
                 await self._check_version(version)
             await asyncio.sleep(max(CHECK_S, CHECK_SHARE * (self._node.now() - began)))
 
@@ -536,11 +537,19 @@ class Keeper:
         """False if the check itself fails. Programs would otherwise lose the path of a model that is intact."""
         try:
             is_intact = await asyncio.to_thread(is_whole, self._node.store, version)
+            if not is_intact and self._is_spare(version):  # no fetch would repair it
+                stop = StopSignal()
+                is_intact = await stop.run(hash_again, self._node.store, version, stop.go_on)
         except MegalfsError as error:
             self._troubles.say(f"{version.name} is not checked: {error.line}", topic=("check", version.path))
             return False
         self._troubles.end(("check", version.path))
         return not is_intact
+
+    def _is_spare(self, version: Version) -> bool:
+        return version.left_at is not None and all(
+            each.oid != version.oid for each in self._notes.subscriptions
+        )
 
     async def _write(self) -> None:
         """Returns when the current notes are on disk. Concurrent callers share the next write."""

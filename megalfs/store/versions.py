@@ -15,7 +15,7 @@ import os
 import shutil
 import stat
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -49,6 +49,7 @@ from megalfs.store.files import (
     real_path,
     write_atomic,
 )
+from megalfs.store.ingest import take_up
 from megalfs.store.mounts import hang_error, hangs, is_gone, real_unless_hanging, using
 from megalfs.store.moves import follow_move, record_move
 from megalfs.store.open_files import is_any_open
@@ -88,6 +89,7 @@ class KeepRecords(Struct):
     versions: list[Version] = field(default_factory=list)
     hooks: list[Hook] = field(default_factory=list)
     answered: dict[str, int] = field(default_factory=dict)
+    keep_dir: str = ""  # of the last run
 
     @classmethod
     def read(cls, root: Root) -> KeepRecords:
@@ -107,13 +109,11 @@ class KeepRecords(Struct):
                 hint="delete it, and subscribe again to the names that jobs need",
             ) from error
 
-    def respell(self, keep_dir: str, moved: Collection[str] = ()) -> None:
-        """Renames directories as `spelled_as` says, and joins the records that become equal.
-
-        Args:
-            moved: further directories that become `keep_dir`.
-        """
-        spelled = cache(lambda each: keep_dir if each in moved else spelled_as(keep_dir, each))
+    def set_keep_dir(self, store: Store, keep_dir: str) -> None:
+        """Follows a moved `keep_dir`, renames directories as `spelled_as` says, and joins records that become equal."""
+        former, self.keep_dir = self.keep_dir, keep_dir
+        is_moved = _record_moves(store, self.versions, former, keep_dir)
+        spelled = cache(lambda each: keep_dir if is_moved and each == former else spelled_as(keep_dir, each))
         versions = [replace(each, directory=spelled(each.directory)) for each in self.versions]
         joined = {each.path: each for each in versions}
         joined |= {each.path: each for each in versions if each.is_whole}
@@ -144,18 +144,17 @@ def spelled_as(keep_dir: str, directory: str) -> str:
     return directory
 
 
-def follow_keep_dir(store: Store, versions: Collection[Version], keep_dir: str) -> set[str]:
-    """Finds the directories whose versions were moved to `keep_dir`, and records their files there."""
-    known, moved = {each.path for each in versions}, set()
-    for directory in {each.directory for each in versions} - {keep_dir}:
-        pairs = [(old, replace(old, directory=keep_dir)) for old in versions if old.directory == directory]
-        if hangs(keep_dir) or not all(is_gone(old.path) for old, _ in pairs):
-            continue
-        for old, new in pairs:
-            if new.path not in known and os.path.lexists(new.path):
-                record_move(store, indexed_path(old), indexed_path(new))
-                moved.add(directory)
-    return moved
+def _record_moves(store: Store, versions: Collection[Version], former: str, keep_dir: str) -> bool:
+    """Records the files of the former `keep_dir` in the present one. Returns False if they were not moved there."""
+    pairs = [(old, replace(old, directory=keep_dir)) for old in versions if old.directory == former]
+    if former == keep_dir or hangs(keep_dir) or not all(is_gone(old.path) for old, _ in pairs):
+        return False
+    known = {each.path for each in versions}
+    moved = [(old, new) for old, new in pairs if new.path not in known and os.path.lexists(new.path)]
+    for old, new in moved:
+        with suppress(MegalfsError):  # the files are then hashed again
+            record_move(store, indexed_path(old), indexed_path(new))
+    return bool(moved)
 
 
 def recorded_versions(root: Root) -> list[Version]:
@@ -315,6 +314,15 @@ def is_whole(store: Store, version: Version) -> bool:
         if isinstance(error, BusyError | StoreError):
             raise
     return False
+
+
+def hash_again(store: Store, version: Version, progress: Callable[[int], None]) -> bool:
+    """Whether the files with new stamps still have their content, as after a move to another disk."""
+    if not store.holds(Oid.parse(version.oid)) and version.kind == "tree":
+        return False
+    files = [(Path(os.fsdecode(path)), oid) for path, oid in _files(store, version)]
+    are_there = all(exists(path) and not path.is_symlink() for path, _ in files)
+    return are_there and all(take_up(store, path, oid, progress=progress) for path, oid in files)
 
 
 def _files(store: Store, version: Version) -> Iterator[tuple[bytes, Oid]]:

@@ -502,3 +502,27 @@ async def test_a_moved_keep_dir_loses_its_old_versions(site):
         await site.release("three")
         await until(lambda: len(site.keeper._notes.versions) == 1)
         assert [each.read_text() for each in Path("larger").glob(".versions/m/*/x")] == ["three"]
+
+
+@with_site
+async def test_an_unmounted_dir_is_not_taken_for_moved(site):
+    async with site.gpu():
+        await site.release("one")
+        await site.post("keep", directory="usb")
+        await until(lambda: read("usb/m/x") == "one")
+    shutil.move("usb", "unmounted")
+    async with site.gpu(keep_dir=str(shutil.move("kept", Path("new").absolute()))):
+        assert [Path(each.directory).name for each in site.keeper._notes.subscriptions] == ["usb"]
+
+
+@with_site
+async def test_intact_earlier_versions_survive_a_move_to_another_disk(site, disk):
+    async with site.gpu(keep_versions=2):
+        damaged, *_ = [await site.release(text) for text in ("one", "two", "three")]
+    (damaged / "weights").unlink()
+    (damaged / "weights").write_bytes(bytes(100))
+    async with site.gpu(keep_dir=str(shutil.move("kept", disk / "new")), keep_versions=2, peers=()):
+        for version in list(site.keeper._notes.versions):
+            await site.keeper._check_version(version)
+        await until(lambda: [each.is_whole for each in site.keeper._notes.versions] == [True, True])
+        assert {each.read_text() for each in disk.glob("new/.versions/m/*/x")} == {"two", "three"}
