@@ -42,7 +42,8 @@ def obey_hangups(context: Context, stop: asyncio.Event, node: PeerNode) -> None:
     def settings() -> Settings:
         read, now = context.settings_with_sources()
         for name in GUARDED:
-            if getattr(node.settings, name) and now[name] == "default" and _is_lost(sources.get(name, "")):
+            value = getattr(node.settings, name)
+            if value and value != getattr(read, name) and _is_lost(sources.get(name, "")):
                 text = f"{sources[name]}, which set {name}, is missing or empty"
                 raise ConfigError(text, hint=f"restore the file, or write {name} = [] into it")
         sources.update(now)

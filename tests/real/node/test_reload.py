@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 import warm
@@ -13,6 +14,8 @@ from msgspec.structs import replace
 from nodes import download, publish, running, until
 from processes import ask, wait_until
 
+from megalfs.cli.process import obey_hangups
+from megalfs.config import load_with_sources
 from megalfs.core.signing import SigningKey
 from megalfs.node.reload import apply
 
@@ -77,3 +80,25 @@ def test_the_log_tells_how_to_remove_a_reader_that_left_allow_keys(tmp_path):
         reload(ann.megalfs, ann.start().running, f'allow_keys = ["{FRIEND}"]')
         wait_until(lambda: f"repo forbid {repo} {eve}" in ann.running.err, "the warning")
         assert "may no longer read" in ann.megalfs.ok("repo", "forbid", repo, str(eve)).err
+
+
+def test_a_lost_file_changes_nothing_beside_the_systems_file(tmp_path):
+    files, reads = [tmp_path / "user.toml", tmp_path / "system.toml"], []
+    files[0].write_text('keep = ["mine"]')
+    files[1].write_text("keep = []")
+
+    def read():
+        reads.append(None)
+        return load_with_sources(flags={}, environ={}, files=files)
+
+    async def main():
+        async with running(tmp_path / "root", keep=("mine",)) as node:
+            context = SimpleNamespace(settings_with_sources=read)
+            obey_hangups(context, asyncio.Event(), node)
+            files[0].unlink()
+            reads.clear()
+            signal.raise_signal(signal.SIGHUP)
+            await until(lambda: reads)
+            assert node.settings.keep == ("mine",)
+
+    asyncio.run(main())

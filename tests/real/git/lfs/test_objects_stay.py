@@ -188,3 +188,13 @@ def test_a_symlinked_hook_stays_linked(new_person):
     push(ann, work, {"a.bin": DATA})
     ann.commit(work, {"pre-push.sh": b"#!/bin/sh\nexit 1\n"})
     assert (ann.try_git("push", "origin", "main", cwd=work).code, hook.is_symlink()) == (1, True)
+
+
+def test_a_push_does_not_claim_objects_that_it_does_not_send(new):
+    ann, work, store = copy_of(new)
+    mine = store.new_repository("mine", peer=store.address)
+    store.commit(mine, {"a.bin": DATA})
+    store.git("push", "--no-verify", "origin", "main", cwd=mine)  # as if a colleague had pushed it
+    push(store, mine, {f"{n}.bin": content(10 + n, 2000) for n in range(40)})
+    move_on(ann, work, store)
+    assert not has(store.address)
