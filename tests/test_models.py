@@ -530,7 +530,7 @@ def test_an_outage_returns_the_newer_commit_of_a_plain_client(hub, tmp_path, mon
     monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
     monkeypatch.setenv("MEGALFS_HUB_UPSTREAM", hub.url)
     megalfs.snapshot_download("acme/minilm")
-    new = fill_cache(tmp_path / "hf/hub", "acme/minilm", hub.add("acme/minilm", {"config.json": b"[]"}))
+    new = fill_cache(tmp_path / "hf/hub", "acme/minilm", hub.add("acme/minilm", FILES | {"new": b"1"}))
     hub.is_down = True
     place = megalfs.snapshot_download("acme/minilm")
     assert (Path(place).name, (new.parents[1] / "refs/main").read_text()) == (new.name, new.name)

@@ -193,6 +193,17 @@ class HfCache(Struct, frozen=True):
             return None
         return found if is_commit(found) else None
 
+    def loadable_commit(self, repo: HfRepo, revision: str) -> str | None:
+        """As `commit`, if its snapshot has all listed files. A client also moves a ref when it reads only config.json.
+
+        Old clients store no list. Their snapshot counts if it has a large file.
+        """
+        if (commit := self.commit(repo, revision)) is None:
+            return None
+        if files := self.files(repo, commit):
+            return commit if all(self.find(repo, commit, file) for file in files) else None
+        return commit if any(file.oid for file in self._shown(repo, commit)) else None
+
     def set_ref(self, repo: HfRepo, revision: str, commit: str) -> None:
         """Records the commit of a branch or tag, for offline clients."""
         if self.commit(repo, revision) == commit:

@@ -238,7 +238,7 @@ class HfPull:
         with suppress(MegalfsError, OSError):
             for each in (file, *small):
                 cache.show(repo, self._listing.commit.id, each)
-            if cache.commit(repo, revision) is None:
+            if cache.commit(repo, revision) is None and not is_provisional(self._listing.all_files):
                 cache.set_ref(repo, revision, self._listing.commit.id)
 
     def finish(self) -> None:
@@ -261,6 +261,8 @@ class HfPull:
                     job.target.symlink_to(goal)
         if not is_folder(cache.snapshot(repo, commit.id)):
             return  # `hf cache ls` skips a repository whose ref has no snapshot
+        if self._jobs and all(job.error for _, job in self._jobs):
+            return  # offline clients would get an empty snapshot, perhaps in place of a whole one
         try:
             if not is_commit(self._target.revision) and (self._listing.is_of_url or self._is_newest(commit)):
                 cache.set_ref(repo, self._target.revision, commit.id)

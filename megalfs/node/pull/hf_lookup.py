@@ -45,7 +45,7 @@ class HfLookup:
         hub, self._answers = access.hub, HubAnswers(others)
         known = KnownHub(hub.url, hub.token, hub.proxies, answers=self._answers, cached=cached)
         if access.directory is None:
-            known = replace(known, own_commit=access.cache.commit)
+            known = replace(known, own_commit=access.cache.loadable_commit)
         self.access = replace(access, hub=known)
         self.is_upstream = others is not None
 

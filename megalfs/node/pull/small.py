@@ -144,6 +144,8 @@ class SmallJobs:
         for job, fetched in group:
             if job.target not in errors:
                 job.done(len(fetched.content), fetched.tally())
+                if job.on_downloaded is not None:
+                    job.on_downloaded()
         self._node.announcer.wake()
 
     async def _pull(self, jobs: Sequence[Job]) -> None:

@@ -1,5 +1,6 @@
 """The Python functions after refusals, outages and interrupts. Where `client` is used, huggingface_hub must agree."""
 
+import asyncio
 import subprocess
 import sys
 import threading
