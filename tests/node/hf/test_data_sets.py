@@ -39,6 +39,8 @@ def listed(monkeypatch):
 
 
 def test_a_node_repeats_no_work_for_each_file(tmp_path, monkeypatch, listed):
+    for timer in ("REFRESH_S", "SCAN_S"):  # these scans depend on the time, not on the files
+        monkeypatch.setattr(f"megalfs.node.hf.loaded.{timer}", 600.0)
     decoded, read = [], Reply.read
     monkeypatch.setattr(Reply, "read", lambda reply, shape: decoded.append(shape) or read(reply, shape))
 
