@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from megalfs.core.excerpt import Excerpt
 from megalfs.core.model_files import folder_of, named, other_parts
 from megalfs.core.tally import Tally
-from megalfs.errors import NotFoundError
+from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.formats import safetensors
 from megalfs.formats.layout import HEADER_BYTES_MAX, Tensor
 from megalfs.node.pull.excerpt import ExcerptPull
@@ -57,6 +57,14 @@ class HfShare:
             UsageError: the weights are not safetensors files, or have no such layers or experts.
         """
         weights = HfWeights.open(self._node, self._options, lookup, self._repo, self._commit, files)
+        try:
+            return self._split(files, weights)
+        except MegalfsError:
+            for shard in weights.shards:
+                shard.ranges.close()
+            raise
+
+    def _split(self, files: Sequence[HfFile], weights: HfWeights) -> tuple[list[Job], list[HfFile]]:
         is_chosen = self._options.share.chooser(
             tensor for shard in weights.shards for tensor in shard.layout.tensors
         )

@@ -174,8 +174,9 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         repo = target.repo
         commit, all_files = self._all_files(target)
         found = [file for file in all_files if target.names(file.path)]
-        literal = f"{target.path or target.pattern}/"  # a name such as a[1].txt is a pattern too
-        found = self.chosen([file for file in found if f"{file.path}/".startswith(literal)] or found)
+        if literal := target.path or target.pattern:  # a name such as a[1].txt is a pattern too
+            found = [file for file in found if f"{file.path}/".startswith(f"{literal}/")] or found
+        found = self.chosen(found)
         if not found and not self.may_choose_none:
             what = repr(target.pattern) if target.pattern else "such file"
             raise NotFoundError(f"{repo.path} has no {what} at {commit.id[:12]}")

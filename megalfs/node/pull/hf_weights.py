@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -86,8 +86,10 @@ class HfWeights(Struct, frozen=True):
             return Ranges(node, file.oid, file.size, origins, holders=node.calls.from_thread(search))
 
         def open_shard(file: HfFile) -> Shard:
-            ranges = ranges_of(file)
-            return Shard(file, ranges, *_read_header(ranges, file.path))
+            ranges = opened.enter_context(closing(ranges_of(file)))
+            shard = Shard(file, ranges, *_read_header(ranges, file.path))
+            ranges.disconnect()  # a model has hundreds of shards, and some are never read
+            return shard
 
         index, here = main_weights(files)
         if index is not None:  # files that the index does not list may duplicate the weights
@@ -95,7 +97,10 @@ class HfWeights(Struct, frozen=True):
             here = indexed(index, content, files) or here
         if small := [file for file in here if file.oid is None]:
             raise UsageError(f"files outside LFS cannot be read in parts: {named(small)}")
-        return cls(index, each_in_daemon_thread(open_shard, here, at_once=HEADERS_AT_ONCE))
+        with ExitStack() as opened:
+            shards = each_in_daemon_thread(open_shard, here, at_once=HEADERS_AT_ONCE)
+            opened.pop_all()
+        return cls(index, shards)
 
 
 def _read_header(ranges: Ranges, name: str) -> tuple[bytes, Layout]:

@@ -131,10 +131,14 @@ class Ranges:
         for origin in list(self._origins.values()):
             origin.cut()
 
-    def close(self) -> None:
-        """Closes the file or the connections. No read may be in progress."""
+    def disconnect(self) -> None:
+        """Gives up the connections until the next read."""
         for origin in self._origins.values():
             origin.close()
+
+    def close(self) -> None:
+        """Closes the file or the connections. No read may be in progress."""
+        self.disconnect()
         if self._held is not None:
             self._held.close()
             self._held = None

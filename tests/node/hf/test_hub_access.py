@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import time
+import warnings
 from contextlib import suppress
 from random import Random
 
@@ -295,6 +297,17 @@ def test_a_shards_name_removes_no_file_outside_the_directory(tmp_path, hub):
     with suppress(MegalfsError):
         asyncio.run(pull(tmp_path, hub, "acme/odd", dest=tmp_path / "second", share=FIRST_LAYER))
     assert outside.exists()
+    assert (tmp_path / "second/0.safetensors").exists()
+
+
+@pytest.mark.parametrize("shard", [SHARDS["1.safetensors"], bytes(100)], ids=["no such layer", "no header"])
+def test_a_failed_pull_of_layers_leaves_no_connection_open(tmp_path, hub, shard):
+    hub.add(NAME, {"model.safetensors": shard})
+    with pytest.raises(MegalfsError):
+        asyncio.run(pull(tmp_path, hub, dest=tmp_path / "here", share=FIRST_LAYER))
+    with warnings.catch_warnings(record=True, action="always") as unclosed:
+        gc.collect()
+    assert not unclosed
 
 
 def test_a_node_leaves_a_found_file_whose_edit_is_published(tmp_path, hub):
