@@ -303,6 +303,7 @@ def test_a_shards_name_removes_no_file_outside_the_directory(tmp_path, hub):
 @pytest.mark.parametrize("shard", [SHARDS["1.safetensors"], bytes(100)], ids=["no such layer", "no header"])
 def test_a_failed_pull_of_layers_leaves_no_connection_open(tmp_path, hub, shard):
     hub.add(NAME, {"model.safetensors": shard})
+    gc.collect()
     with pytest.raises(MegalfsError):
         asyncio.run(pull(tmp_path, hub, dest=tmp_path / "here", share=FIRST_LAYER))
     with warnings.catch_warnings(record=True, action="always") as unclosed:

@@ -388,10 +388,14 @@ def test_a_large_object_is_synced_after_git_lfs_has_it(new_person: NewPerson) ->
     ann.commit(work, {"a.bin": data})
     ann.git("push", "-q", "origin", "main", cwd=work)
     bob.environ["MEGALFS_PEERS"] = ann.address
-    bob.git("clone", "-q", ann.directory / "work.git", "clone")
     unsynced = bob.root / "lfs" / "unsynced.json"
     listed = {oid_of(data): str(bob.root / "lfs" / oid_of(data))}
-    assert json.loads(unsynced.read_bytes()) == listed
+    with bob.git_running(
+        "clone", "-q", ann.directory / "work.git", "clone", cwd=bob.directory, environ={}
+    ) as git:
+        wait_until(lambda: objects_in(bob.directory / "clone/.git"), "git-lfs has the object", timeout_s=60)
+        assert json.loads(unsynced.read_bytes()) == listed  # the checkout may outlast the delay of the sync
+        assert git.wait(120) == 0
     bob.kill_node(signal.SIGTERM)
     assert json.loads(unsynced.read_bytes()) == {}
     unsynced.write_text(json.dumps(listed))
