@@ -5,7 +5,8 @@ Access rules are in `access.py`, signed states in `states.py`, and nodes in `kno
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -329,6 +330,15 @@ class Repos:
     def large_files(self, repo: RepoId) -> set[Oid]:
         """The objects that were fetched for a copy, or imported from our repository since its last check."""
         rows = self._db.rows("SELECT oid FROM large_files WHERE repo_id = ?", str(repo))
+        return {Oid.parse(str(row[0])) for row in rows}
+
+    def fetched_for_copies(self, oids: Sequence[Oid]) -> set[Oid]:
+        """Those of some objects that a copy may release."""
+        rows = self._db.rows(
+            "SELECT oid FROM large_files JOIN repos ON repos.id = repo_id"
+            " WHERE is_external AND oid IN (SELECT value FROM json_each(?))",
+            json.dumps(list(map(str, oids))),
+        )
         return {Oid.parse(str(row[0])) for row in rows}
 
     def put_large_file(self, repo: RepoId, oid: Oid) -> None:

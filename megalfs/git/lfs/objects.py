@@ -38,7 +38,11 @@ _PUSHED, _IMPORTED = "1", "imported"  # the words of the log; see `note_pushed` 
 class Objects:
     """The directory `lfs` of a root."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(
+        self, store: Store, of_copies: Callable[[Sequence[Oid]], set[Oid]] = lambda _: set()
+    ) -> None:
+        """`of_copies` is as `Repos.fetched_for_copies`."""
+        self.of_copies = of_copies
         self._store = store
         self._pushed = key_log(store.root.host, "pushed-1.log")
         self._releasing = threading.Lock()

@@ -69,7 +69,7 @@ class LfsService:
         repos = repos or self._own_repos
         assert repos is not None
         self._repos = repos
-        self.objects = Objects(node.store)
+        self.objects = Objects(node.store, repos.fetched_for_copies)
         self.shared = SharedLfs(node.store, repos, self.objects)
         self._client = LfsClient(self._log_in)
         self._remotes = Remotes(node, repos, links or DirectLinks(node, repos), self.shared)

@@ -318,7 +318,7 @@ class SmallObjects:
             for start in range(0, len(ahead), GROUP_FILES):
                 group = list(ahead)[start : start + GROUP_FILES]
                 # An import would claim these, though the push may not send them.
-                kept = await asyncio.to_thread(set, filter(self._objects.is_kept, group))
+                kept = await asyncio.to_thread(self._objects.of_copies, group)
                 paths = {oid: object_path(transfer.storage, oid) for oid in group if oid not in kept}
                 await self._remotes.expect(transfer, group)
                 errors = await self._intake.take_all(
