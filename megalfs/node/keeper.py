@@ -142,6 +142,10 @@ class Keeper:
         self._notes = KeepRecords.read(node.store.root)
         is_new_dir = self._notes.keep_dir not in {"", self._directory}
         self._notes.set_keep_dir(node.store, self._directory)
+        # The earlier versions that wait for their first check in a new `keep_dir`. No fetch would repair them.
+        self._moved = {
+            each.path for each in self._notes.versions if is_new_dir and each.left_at and each.is_whole
+        }
         self._former = by_location(self._notes.versions).keys() - by_location(self._all_subscriptions())
         self._troubles = Troubles(node.now)
         self._follower = Follower(node, hub, self._troubles, changed=self._wake_up)
@@ -497,7 +501,8 @@ class Keeper:
     async def _check_files(self) -> None:
         """Checks complete versions periodically. If one has lost files, only those are fetched again."""
         while True:
-            began = self._node.now()
+            self._moved &= {each.path for each in self._notes.versions}
+            began, share = self._node.now(), 0 if self._moved else CHECK_SHARE
             try:
                 self._disk = await asyncio.to_thread(disk_of, Path(self._directory))
             except MegalfsError:
@@ -505,7 +510,7 @@ class Keeper:
                 self._disk = Disk(path=self._directory, total=0, free=0, ours=0)
             for version in sorted(self._notes.versions, key=lambda each: each.left_at is not None):
                 await self._check_version(version)
-            await asyncio.sleep(max(CHECK_S, CHECK_SHARE * (self._node.now() - began)))
+            await asyncio.sleep(max(CHECK_S, share * (self._node.now() - began)))
 
     async def _check_version(self, version: Version) -> None:
         if version.is_whole and await self._has_lost_files(version) and version in self._notes.versions:
@@ -530,6 +535,7 @@ class Keeper:
 
     def _note_damage(self, version: Version) -> None:
         log.warning("%s lost files; they are fetched again", version.path)
+        self._moved.discard(version.path)
         self._note(version, is_whole=False, is_damaged=version.left_at is None)
         self._wake.set()
 
@@ -537,19 +543,15 @@ class Keeper:
         """False if the check itself fails. Programs would otherwise lose the path of a model that is intact."""
         try:
             is_intact = await asyncio.to_thread(is_whole, self._node.store, version)
-            if not is_intact and self._is_spare(version):  # no fetch would repair it
+            if not is_intact and version.path in self._moved:
                 stop = StopSignal()
                 is_intact = await stop.run(hash_again, self._node.store, version, stop.go_on)
         except MegalfsError as error:
             self._troubles.say(f"{version.name} is not checked: {error.line}", topic=("check", version.path))
             return False
         self._troubles.end(("check", version.path))
+        self._moved.discard(version.path)
         return not is_intact
-
-    def _is_spare(self, version: Version) -> bool:
-        return version.left_at is not None and all(
-            each.oid != version.oid for each in self._notes.subscriptions
-        )
 
     async def _write(self) -> None:
         """Returns when the current notes are on disk. Concurrent callers share the next write."""
@@ -580,7 +582,9 @@ class Keeper:
         links = await asyncio.to_thread(without_rivals, self._plan(now).links)
         changed, blocked = await asyncio.to_thread(watched, partial(changed_links, links))
         targets = set(filter(None, map(links.get, changed)))
-        if gone := await asyncio.to_thread(lambda: [each for each in targets if is_gone(each.path)]):
+        if gone := await asyncio.to_thread(
+            lambda: [each for each in targets if each.path in self._moved or is_gone(each.path)]
+        ):
             for version in gone:
                 self._note_damage(version)
             await self._lead(now)

@@ -526,3 +526,14 @@ async def test_intact_earlier_versions_survive_a_move_to_another_disk(site, disk
             await site.keeper._check_version(version)
         await until(lambda: [each.is_whole for each in site.keeper._notes.versions] == [True, True])
         assert {each.read_text() for each in disk.glob("new/.versions/m/*/x")} == {"two", "three"}
+
+
+@with_site
+async def test_a_rollback_links_no_moved_version_before_its_check(site, monkeypatch):
+    async with site.gpu(keep_versions=2):
+        earlier, _ = [await site.release(text) for text in ("one", "two")]
+    (earlier / "x").unlink()
+    monkeypatch.setattr("megalfs.node.keeper.Keeper._check_files", lambda _: asyncio.Event().wait())
+    async with site.gpu(keep_dir=str(shutil.move("kept", Path("new").absolute())), keep_versions=2):
+        await site.release("one")
+        assert read("new/m/x") == "one"
