@@ -196,12 +196,17 @@ class HfCache(Struct, frozen=True):
     def loadable_commit(self, repo: HfRepo, revision: str) -> str | None:
         """As `commit`, if its snapshot has all listed files. A client also moves a ref when it reads only config.json.
 
-        Old clients store no list. Their snapshot counts if it has a large file.
+        Old clients store no list. Their snapshot counts if it has a large file, and lacks none that a listed one has.
         """
         if (commit := self.commit(repo, revision)) is None:
             return None
         if files := self.files(repo, commit):
             return commit if all(self.find(repo, commit, file) for file in files) else None
+        snapshot = self.snapshot(repo, commit)
+        for other in snapshot.parent.glob("*"):
+            large = (file.path for file in self.files(repo, other.name) or () if file.oid)
+            if any(os.path.lexists(other / path) and not os.path.lexists(snapshot / path) for path in large):
+                return None
         return commit if any(file.oid for file in self._shown(repo, commit)) else None
 
     def set_ref(self, repo: HfRepo, revision: str, commit: str) -> None:

@@ -229,17 +229,14 @@ class HfPull:
     def _show_early(self, file: HfFile) -> None:
         """Links a downloaded file and the small ones, in case the pull is interrupted. `finish` reports errors.
 
-        `hf cache` counts only linked blobs, and prunes a snapshot without a ref. An existing ref stays until the end,
-        so that the earlier version still loads.
+        `hf cache` counts only linked blobs. The ref waits for the end, since old clients take any snapshot for whole.
         """
         assert self._listing is not None
-        cache, repo, revision = self._access.cache, self._target.repo, self._target.revision
+        cache, repo = self._access.cache, self._target.repo
         small, self._unshown = self._unshown, []
         with suppress(MegalfsError, OSError):
             for each in (file, *small):
                 cache.show(repo, self._listing.commit.id, each)
-            if cache.commit(repo, revision) is None and not is_provisional(self._listing.all_files):
-                cache.set_ref(repo, revision, self._listing.commit.id)
 
     def finish(self) -> None:
         """Links the pulled files into the snapshot, and writes the ref."""

@@ -309,12 +309,13 @@ def test_a_directory_of_a_branch_is_pulled_offline_by_its_commit(ann, hub):
 
 
 def test_an_interrupted_pull_shows_its_finished_files(ann, hub):
-    """`hf cache` neither counts nor prunes a blob without a link. It prunes a snapshot without a ref."""
+    """`hf cache` neither counts nor prunes a blob without a link. Old clients take a snapshot with a ref for whole."""
     hub.add(NAME, OLD | {"z.safetensors": Random(4).randbytes(30_000_000)})
     cache, go = ann.directory / "hub", Event()
     hub.before_block = lambda offset: offset > 20_000_000 and go.wait(60)
     pull = ann.start("pull", MODEL)
-    wait_until(lambda: any(cache.glob("*/refs/main")), "the first shard has arrived")
+    wait_until(lambda: any(cache.glob(f"*/snapshots/*/{SMALL}")), "the first shard has arrived")
     pull.stop(signal.SIGKILL)
     go.set()
     assert {path.name for path in cache.glob("*/snapshots/*/*")} == {SMALL, LARGE}
+    assert not any(cache.glob("*/refs/*"))

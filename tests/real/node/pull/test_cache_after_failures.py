@@ -8,7 +8,7 @@ from threading import Event
 
 import pytest
 import test_models
-from hub_nodes import fill_cache
+from hub_nodes import fill_cache, oid_of
 from processes import wait_until
 from real.node import test_users_files
 from test_models import FILES
@@ -84,3 +84,16 @@ def test_an_interrupted_pull_shows_the_files_of_a_data_set(ann, hub):
     finally:
         pull.stop(signal.SIGKILL)
         go.set()
+
+
+def test_an_outage_after_a_client_has_read_a_newer_tokenizer(hub):
+    tokenizer = {"tokenizer.bin": Random(2).randbytes(500_000)}
+    hub.add("acme/m", FILES | tokenizer)
+    megalfs.snapshot_download("acme/m")
+    commit = hub.add("acme/m", FILES | tokenizer | {"README.md": b"new"}).commit
+    link = (folder := Path("hf/hub/models--acme--m")) / "snapshots" / commit / "tokenizer.bin"
+    link.parent.mkdir()
+    link.symlink_to(f"../../blobs/{oid_of(tokenizer['tokenizer.bin'])}")
+    (folder / "refs/main").write_text(commit)
+    hub.is_down = True
+    assert Path(megalfs.snapshot_download("acme/m"), WEIGHTS).exists()
