@@ -40,13 +40,13 @@ def obey_hangups(context: Context, stop: asyncio.Event, node: PeerNode) -> None:
         sources |= context.settings_with_sources()[1]
 
     def settings() -> Settings:
-        read, now = context.settings_with_sources()
+        read, new_sources = context.settings_with_sources()
         for name in GUARDED:
             value = getattr(node.settings, name)
             if value and value != getattr(read, name) and _is_lost(sources.get(name, "")):
                 text = f"{sources[name]}, which set {name}, is missing or empty"
                 raise ConfigError(text, hint=f"restore the file, or write {name} = [] into it")
-        sources.update(now)
+        sources.update(new_sources)
         for options in node.seed_options:
             read = options.over(read)
         return read

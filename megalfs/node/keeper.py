@@ -502,6 +502,7 @@ class Keeper:
         """Checks complete versions periodically. If one has lost files, only those are fetched again."""
         while True:
             self._moved &= {each.path for each in self._notes.versions}
+            # The hashing after a move must not delay the next check.
             began, share = self._node.now(), 0 if self._moved else CHECK_SHARE
             try:
                 self._disk = await asyncio.to_thread(disk_of, Path(self._directory))

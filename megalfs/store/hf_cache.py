@@ -196,7 +196,8 @@ class HfCache(Struct, frozen=True):
     def loadable_commit(self, repo: HfRepo, revision: str) -> str | None:
         """As `commit`, if its snapshot has all listed files. A client also moves a ref when it reads only config.json.
 
-        Old clients store no list. Their snapshot counts if it has a large file, and lacks none that a listed one has.
+        Old clients store no list. Their snapshot needs at least one large file.
+        It also needs every large file that the snapshots with a list have.
         """
         if (commit := self.commit(repo, revision)) is None:
             return None

@@ -333,7 +333,7 @@ class Repos:
         return {Oid.parse(str(row[0])) for row in rows}
 
     def fetched_for_copies(self, oids: Sequence[Oid]) -> set[Oid]:
-        """Those of some objects that a copy may release."""
+        """Returns the given objects that a copy has fetched, and may therefore release."""
         rows = self._db.rows(
             "SELECT oid FROM large_files JOIN repos ON repos.id = repo_id"
             " WHERE is_external AND oid IN (SELECT value FROM json_each(?))",

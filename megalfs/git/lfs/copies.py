@@ -135,7 +135,7 @@ class CopyLfs:
     def _release_unused(self, repo: RepoId, wanted: list[Pointer]) -> None:
         """Releases objects that were fetched for this copy and that no copy references any more. Blocks."""
         unused = self._repos.large_files(repo) - {each.oid for each in wanted}
-        for other, oid in used_by_copies(self._repos, unused):
+        for other, oid in used_by_copies(self._repos, unused):  # those copies take them over
             self._repos.put_large_file(other, oid)
         for oid in self._repos.forget_large_files(repo, unused):
             self._objects.release(oid)
@@ -147,7 +147,7 @@ def used_by_copies(repos: Repos, oids: set[Oid], bytes_max: float = math.inf) ->
     """The copies whose branches reference some objects. Blocks.
 
     Args:
-        bytes_max: skips copies with more large files, unless the user asked to keep those.
+        bytes_max: a copy whose objects exceed this size is skipped, unless the user asked to keep them.
     """
     found = []
     for repo in repos.all() if oids else ():

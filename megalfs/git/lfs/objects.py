@@ -136,7 +136,7 @@ class Objects:
         return blob is not None and bool(blob.manifests) and self._store.holds(oid, at=own)
 
     def claim(self, oid: Oid) -> bool:
-        """As `is_kept`, before an import. If a copy has fetched the object, it can no longer release it."""
+        """As `is_kept`, and marks a kept object so that no copy releases it."""
         if not self.is_kept(oid):
             return False
         with self._releasing, suppress(OSError):

@@ -318,8 +318,8 @@ class SmallObjects:
             for start in range(0, len(ahead), GROUP_FILES):
                 group = list(ahead)[start : start + GROUP_FILES]
                 # An import would claim these, though the push may not send them.
-                kept = await asyncio.to_thread(self._objects.of_copies, group)
-                paths = {oid: object_path(transfer.storage, oid) for oid in group if oid not in kept}
+                skipped = await asyncio.to_thread(self._objects.of_copies, group)
+                paths = {oid: object_path(transfer.storage, oid) for oid in group if oid not in skipped}
                 await self._remotes.expect(transfer, group)
                 errors = await self._intake.take_all(
                     {oid: path for oid, path in paths.items() if path.is_file()}
@@ -327,7 +327,7 @@ class SmallObjects:
                 await asyncio.to_thread(list, map(bring, group))
                 self._trackers.holds(transfer, remotes, group)
                 for oid in group:
-                    if oid not in errors and oid not in kept:
+                    if oid not in errors and oid not in skipped:
                         self._link_ready(run, oid, ahead[oid])
                     claims.release(oid)
 

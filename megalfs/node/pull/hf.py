@@ -178,7 +178,7 @@ class HfPull:
         return jobs + made
 
     def _store_list(self, listing: HfListing) -> None:
-        """Puts the list of files into the cache. By it, clients see that an interrupted pull has left files out."""
+        """Puts the list of files into the cache. It tells clients which files an interrupted pull left out."""
         cache, repo, commit = self._access.cache, self._target.repo, listing.commit.id
         if not self._access.is_offline:
             cache.begin_snapshot(repo, commit)
@@ -229,7 +229,7 @@ class HfPull:
     def _show_early(self, file: HfFile) -> None:
         """Links a downloaded file and the small ones, in case the pull is interrupted. `finish` reports errors.
 
-        `hf cache` counts only linked blobs. The ref waits for the end, since old clients take any snapshot for whole.
+        `hf cache` counts only linked blobs. The ref waits for the end, since old clients load partial snapshots.
         """
         assert self._listing is not None
         cache, repo = self._access.cache, self._target.repo
