@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from megalfs.core.link import S3_SCHEME
 from megalfs.errors import MegalfsError
+from megalfs.git.gitcmd import parse_git_version
 from megalfs.git.lfs.server_url import plain_url, spelled_in
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, is_complete, is_current, stub_path
 from megalfs.git.lfs.worktree import WorkTree
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
 CONNECT_S_MAX = 2.0
 CONNECTIONS_MAX = 16
+GIT_WITH_CONFIG_HOOKS = (2, 54)
+PREPUSH = "lfs.customtransfer.megalfs.prepush"
 GIT_LFS_MIN = (3, 0)  # as in Debian 12 and Ubuntu 22.04; older versions lack transfer queue fixes
 
 
@@ -83,6 +86,8 @@ def _repository(tree: WorkTree, root: Path, settings: Settings) -> Iterator[Find
         yield from _remotes(tree)
     if is_asking or "filter=lfs" in _text(tree.top / ".gitattributes"):
         yield from _hook(tree)
+    if spelled_in(f"url = {committed}"):  # locks need a server
+        yield from _lock_check(tree)
     if is_asking:
         try:
             remotes = tree.remotes(settings)
@@ -104,10 +109,29 @@ def _repository(tree: WorkTree, root: Path, settings: Settings) -> Iterator[Find
             yield Finding("lfs-storage", "note", seen, "put MEGALFS_ROOT on the same file system")
 
 
+def _hook_files(tree: WorkTree) -> tuple[Path, ...]:
+    """The pre-push hook, and the files that it calls if it is from pre-commit or husky."""
+    hook = tree.top / _git("rev-parse", "--git-path", "hooks/pre-push", cwd=tree.top)
+    return hook, hook.with_name("pre-push.legacy"), hook.parent.parent / hook.name
+
+
+def _lock_check(tree: WorkTree) -> Iterator[Finding]:
+    """Checks that locks also stop a push without large files."""
+    if parse_git_version(_git("version").encode()) >= GIT_WITH_CONFIG_HOOKS:
+        return
+    called = _hook_files(tree)
+    uses_locks = "lockable" in _text(tree.top / ".gitattributes").split()
+    if uses_locks and not any(PREPUSH in _text(each) for each in called):
+        line = f'sh -c "$(git config {PREPUSH})" pre-push "$@"'
+        fix = f"run megalfs lfs install here; a hook of your own, or behind a symlink, needs: {line}"
+        yield Finding(
+            "lfs-locks", "note", f"{str(called[0])!r} checks no locks in a push without large files", fix
+        )
+
+
 def _hook(tree: WorkTree) -> Iterator[Finding]:
     """Checks the hook that pushes large files. Other tools replace it, and some of them call the old hook."""
-    hook = tree.top / _git("rev-parse", "--git-path", "hooks/pre-push", cwd=tree.top)
-    called = (hook, hook.with_name("pre-push.legacy"), hook.parent.parent / hook.name)  # pre-commit, husky
+    hook, *_ = called = _hook_files(tree)
     if any(re.search(r"git[ -]lfs\b", _text(each)) for each in called):
         return
     if hook.exists():

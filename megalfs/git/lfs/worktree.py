@@ -25,7 +25,7 @@ from megalfs.git.lfs.objects import Objects, object_path
 from megalfs.git.lfs.patterns import Filter
 from megalfs.git.lfs.pointer_files import PointerFile, mark_changing, mark_unchanged, replaceable, unsettled
 from megalfs.git.lfs.server_url import as_reached, spelled_in, ssh_url, usual_server
-from megalfs.git.lfs.setup import LFSCONFIG, git, installed, remote_name, settle_clone
+from megalfs.git.lfs.setup import AGENT, LFSCONFIG, git, installed, remote_name, settle_clone, watch_locks
 from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.git.lfs_agent_login import log_in
 from megalfs.git.lfs_settings import (
@@ -143,14 +143,18 @@ class WorkTree(Struct, frozen=True):
         """
         server = as_reached(spelled_in(self._committed(LFSCONFIG)[0]), self.remote())
         if server and installed():
-            common = git("rev-parse", "--git-common-dir", cwd=self.top).rstrip("\n")
-            settle_clone(self.top / common / "config", self.remotes(settings).lock_server(server), root)
+            settle_clone(self._common_dir() / "config", self.remotes(settings).lock_server(server), root)
 
     def offer_agent(self, settings: Settings, root: Path) -> None:
         """As `keep_to_agent`, unless the user has set `lfs.url`. Ignores errors, since the clone works anyway."""
-        if not _config(self.top, "lfs.url"):
-            with suppress(MegalfsError, OSError):
+        with suppress(MegalfsError, OSError):
+            if not _config(self.top, "lfs.url"):
                 self.keep_to_agent(settings, root)
+            elif _config(self.top, "lfs.standalonetransferagent") == AGENT:
+                watch_locks(self._common_dir())  # git-lfs may have written its hook since
+
+    def _common_dir(self) -> Path:
+        return self.top / git("rev-parse", "--git-common-dir", cwd=self.top).rstrip("\n")
 
     def remote(self) -> str:
         """The URL of the remote that the current branch follows, or of `origin`; empty when there is none."""

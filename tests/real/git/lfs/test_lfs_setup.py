@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import shutil
 import socket
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -17,7 +18,9 @@ from helpers_lfs import Person, content, new_person, requires_git_lfs
 from processes import REPOSITORY, wait_until
 
 from megalfs.formats.hostport import HostPort
+from megalfs.git.gitcmd import parse_git_version
 from megalfs.git.lfs.lookup import RepositoryFile
+from megalfs.git.lfs.server_url import spelled_url
 from megalfs.git.lfs.setup import stub_path
 from megalfs.net import reach
 
@@ -290,3 +293,28 @@ def test_the_agent_is_a_command_too(new_person: NewPerson) -> None:
     done = ann.run("lfs", "agent", stdin=INIT + b'{"event":"terminate"}\n')
     assert (done.code, done.out) == (0, "{}\n")
     wait_until(lambda: ann.node is not None, "the node that it started")
+
+
+@requires_git_lfs
+def test_doctor_finds_a_hook_that_checks_no_locks(new_person):
+    ann = new_person("ann")
+    ann.install()
+    work = ann.new_repository()
+    ann.git("config", "--file", ".lfsconfig", "lfs.url", spelled_url("http://127.0.0.1:7/lfs"), cwd=work)
+    ann.git("lfs", "track", "--lockable", "*.psd", cwd=work)
+    ann.commit(work, {})
+
+    def remedies():
+        ann.ok("lfs", "install", cwd=work)
+        return [
+            each["fix"] for each in ann.run("doctor", "--json", cwd=work).records if each["id"] == "lfs-locks"
+        ]
+
+    assert not remedies()
+    (teams := work / "pre-push").write_text('#!/bin/sh\ngit lfs pre-push "$@"\n')
+    (hook := work / ".git/hooks/pre-push").unlink()
+    hook.symlink_to(teams)
+    found = remedies()
+    assert bool(found) == (parse_git_version(subprocess.check_output(["git", "version"])) < (2, 54))
+    teams.write_text(teams.read_text() + "".join(each.partition("needs: ")[2] for each in found))
+    assert not remedies()
