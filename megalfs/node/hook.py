@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from megalfs.config import Settings
-from megalfs.core.keep import HookState, Location
+from megalfs.core.keep import VERSIONS, HookState, Location, without_channel
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.versions import Hook, KeepRecords
@@ -45,9 +45,19 @@ class HookRunner:
 
     def state(self, location: Location) -> tuple[HookState, str]:
         """Returns the state of a name's hook, and the reason if it failed."""
+        if (hook := self.left_behind(location)) is not None:
+            location = hook.directory, hook.name
         if location in self._failures:
             return "failed", self._failures[location]
         return "running" if location in self._pending else "", ""
+
+    def left_behind(self, channel: Location) -> Hook | None:
+        """The hook for a channel's version that is pending under the main name, which once linked to the channel."""
+        directory, name = channel
+        hook = self._pending.get((directory, without_channel(name)))
+        if hook is None or hook.name == name or channel in self._pending:
+            return None
+        return hook if Path(hook.path).parent == Path(directory, VERSIONS, name) else None
 
     def replace(self, locations: Collection[Location], hooks: Iterable[Hook] = ()) -> None:
         """Removes the hooks of these names and records new ones. The caller saves the notes."""

@@ -622,6 +622,10 @@ class Keeper:
             and (version := links[location]) is not None
             and location not in channels
         ]
+        for location in links.keys() - changed.keys() - channels.keys():
+            hook = self._hooks.left_behind(location)
+            if hook is not None and links[location] is not None and (hook.directory, hook.name) in changed:
+                hooks.append(replace(hook, name=location[1]))  # or a roll-out would count it as passed
         self._hooks.replace(changed, hooks)
         if hooks:
             await self._try_write()

@@ -537,3 +537,17 @@ async def test_a_rollback_links_no_moved_version_before_its_check(site, monkeypa
     async with site.gpu(keep_dir=str(shutil.move("kept", Path("new").absolute())), keep_versions=2):
         await site.release("one")
         assert read("new/m/x") == "one"
+
+
+@with_site
+async def test_a_failed_hook_stays_with_its_channel_when_the_main_name_is_added(site):
+    site.publish("good")
+    site.publish("bad", name="m@canary")
+    async with site.gpu(keep=("m@canary",), keep_hook='grep -q good "$MEGALFS_PATH/x"'):
+        await until(lambda: site.kept.hook == "failed")
+        site.reload(keep=("m@canary", "m"))
+        assert site.kept.hook == "failed"
+        await until(lambda: read() == "good")
+        await site.passes()
+        await until(lambda: site.kept.hook != "running")
+        assert (site.kept.name, site.kept.hook) == ("m@canary", "failed")
