@@ -1,4 +1,4 @@
-"""Process setup for servers: the limit on open files, and reloading the settings."""
+"""Process setup for servers: the limit on open files, and guarding and reloading the settings."""
 
 from __future__ import annotations
 
@@ -7,19 +7,24 @@ import os
 import resource
 import signal
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.errors import ConfigError
+from megalfs.config import config_files
+from megalfs.errors import ConfigError, MegalfsError
 from megalfs.node.reload import reload
+from megalfs.store.files import Json, read_json, write_json
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
     from megalfs.config import Settings
     from megalfs.node.node import PeerNode
+    from megalfs.store.root import Root
 
 FILES_MAX = 65536
 GUARDED = ("allow_keys", "keep")  # their defaults open the node, and delete its models
+_SOURCES = "settings-sources.json"
 
 
 def allow_many_files() -> None:
@@ -30,6 +35,22 @@ def allow_many_files() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
+def check_settings_files(context: Context, root: Root) -> None:
+    """Raises ConfigError if a guarded setting has its default only because its file of the last run is missing."""
+    sources, last = context.settings_with_sources()[1], read_json(root.host / _SOURCES) or {}
+    for name, path in product(GUARDED, config_files(context.environ)):
+        if sources[name] == "default" and last.get(name) == str(path) and not path.exists():
+            hint = "restore the file; to start with the defaults, create an empty one"
+            raise ConfigError(f"{path}, which set {name}, is missing", hint=hint)
+
+
+def _record_sources(root: Root, settings: Settings, sources: dict[str, str]) -> None:
+    guarded: dict[str, Json] = {name: sources[name] for name in GUARDED if getattr(settings, name)}
+    with suppress(OSError, MegalfsError):
+        if guarded != (read_json(root.host / _SOURCES) or {}):
+            write_json(root.host / _SOURCES, guarded)
+
+
 def obey_hangups(context: Context, stop: asyncio.Event, node: PeerNode) -> None:
     """At SIGHUP the settings are read again, as `systemctl reload` asks. A node ends when its terminal closes."""
     # Under nohup the node outlives its terminal.
@@ -38,6 +59,7 @@ def obey_hangups(context: Context, stop: asyncio.Event, node: PeerNode) -> None:
     sources: dict[str, str] = {}
     with suppress(ConfigError):
         sources |= context.settings_with_sources()[1]
+        _record_sources(node.store.root, node.settings, sources)
 
     def settings() -> Settings:
         read, new_sources = context.settings_with_sources()
@@ -47,6 +69,7 @@ def obey_hangups(context: Context, stop: asyncio.Event, node: PeerNode) -> None:
                 text = f"{sources[name]}, which set {name}, is missing or empty"
                 raise ConfigError(text, hint=f"restore the file, or write {name} = [] into it")
         sources.update(new_sources)
+        _record_sources(node.store.root, read, sources)
         for options in node.seed_options:
             read = options.over(read)
         return read

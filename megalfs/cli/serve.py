@@ -127,7 +127,7 @@ def _prepare(context: Context) -> None:
 
 def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_links: bool = False) -> int:
     settings, args = context.settings(), context.args
-    from megalfs.cli.process import obey_hangups
+    from megalfs.cli.process import check_settings_files, obey_hangups
     from megalfs.cli.progress import HashProgress
     from megalfs.cli.running import run_until_signal
     from megalfs.cli.seed import watch, watchers
@@ -152,6 +152,7 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
                 f"a node runs here already (pid {running.owner.pid})",
                 hint="it serves what is published; megalfs node stop ends it",
             )
+        check_settings_files(context, store.root)
         watched, watching = watchers(context, store, paths), Tasks()
 
         def show(stop: asyncio.Event, info: NodeInfo) -> None:

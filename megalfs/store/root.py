@@ -12,6 +12,7 @@ machine that created the root, so that process records stay comparable.
     blobs/<oid>                   small blobs that have no file of their own (trees); shared by all hosts
     key.pem token node.json       per host; also pull-PID.json and tracker-PID.json for running processes
     node-PID-ADDRESS.json         per host: a further node of the process in node.json
+    settings-sources.json         per host: the files that last set `keep` and `allow_keys`
     places/<oid>.json names/      per host: the files of each blob, signed names and the highest seq seen
     places/small-1.log            per host: files and manifests of all small blobs
     found/ found-1.log            per host: the files that were there before megalfs

@@ -17,6 +17,7 @@ from processes import ask, wait_until
 from megalfs.cli.process import obey_hangups
 from megalfs.config import load_with_sources
 from megalfs.core.signing import SigningKey
+from megalfs.errors import ConfigError
 from megalfs.node.reload import apply
 
 FRIEND = SigningKey(bytes(32)).public
@@ -102,3 +103,26 @@ def test_a_lost_file_changes_nothing_beside_the_systems_file(tmp_path):
             assert node.settings.keep == ("mine",)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("name", "value"), [("allow_keys", FRIEND), ("keep", "llama")])
+def test_a_node_does_not_start_without_its_settings_file(tmp_path, name, value):
+    with closing(P2pNode(tmp_path / "ann")) as ann:
+        configure(ann.megalfs, f'{name} = ["{value}"]')
+        ann.start().stop()
+        configure(ann.megalfs, None)
+        for _ in range(2):  # a service manager tries again
+            refused = ann.megalfs.run("node", "start", "--listen", "127.0.0.1:0")
+            assert refused.code == ConfigError.exit_code
+            assert f"config.toml, which set {name}, is missing" in refused.err
+        for text in ("", None):
+            configure(ann.megalfs, text)
+            ann.start().stop()
+
+
+def test_a_reloaded_setting_is_guarded_at_the_next_start(megalfs):
+    (path := megalfs.directory / "secret").write_bytes(b"secret")
+    reload(megalfs, node := megalfs.seed(path), f'allow_keys = ["{FRIEND}"]')
+    node.stop()
+    configure(megalfs, None)
+    assert megalfs.run("seed", path, "--listen", "127.0.0.1:0").code == ConfigError.exit_code
