@@ -128,11 +128,13 @@ class CachedCommit(Struct, frozen=True):
 
     Attributes:
         is_closed: the Hub has said that the repository is gated or private.
+        absent_bytes: the size of the listed large files that the machine lacks; 0 if it has not counted them.
     """
 
     id: str
     files: list[HfFile]
     is_closed: bool = False
+    absent_bytes: int = 0
 
 
 def is_provisional(files: Iterable[HfFile]) -> bool:
@@ -172,11 +174,11 @@ def merged(listings: Iterable[CachedCommit | None]) -> CachedCommit | None:
 
 
 def best_of(listings: Sequence[CachedCommit]) -> CachedCommit | None:
-    """Merges the listings of several machines. The commit with the most bytes is the likeliest to load.
+    """Merges the listings of several machines. The commit with the most stored bytes is the likeliest to load.
 
     Its complete list takes precedence, since a snapshot may have edited files. One machine's word makes it closed.
     """
-    by_size = sorted(listings, key=lambda each: -sum(file.size for file in each.files))
+    by_size = sorted(listings, key=lambda each: each.absent_bytes - sum(file.size for file in each.files))
     same = [each for each in by_size if each.id == by_size[0].id]
     found = merged(sorted(same, key=lambda each: is_provisional(each.files)))
     return None if found is None else replace(found, is_closed=any(each.is_closed for each in listings))

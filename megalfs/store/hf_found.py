@@ -25,8 +25,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from megalfs.core.hf import CachedCommit, HfFile, HfRepo, is_commit, merged
+from megalfs.core.hf import CachedCommit, HfFile, HfRepo, best_of, is_commit, merged
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import exists, real_path
@@ -254,6 +255,29 @@ class FoundModels:
             if besides is None or cache.directory != besides.directory
         )
         return merged(cache.listing(repo, revision) for cache in caches)
+
+    def best_listing(
+        self, repo: HfRepo, revision: str, *, besides: HfCache | None = None
+    ) -> CachedCommit | None:
+        """As `listing`. If the first cache lacks files, the commit of another one may be likelier to load."""
+        commits = {cache.commit(repo, revision) for cache in self._caches_of(repo)}
+        if (first := self.listing(repo, revision, besides=besides)) is None:
+            return None
+        others = sorted(filter(None, commits - {first.id}))
+        if not others or any(cache.loadable_commit(repo, first.id) for cache in self._caches_of(repo)):
+            return first
+        listings = [first, *(self.listing(repo, commit, besides=besides) for commit in others)]
+        return best_of([self.counted(repo, each) for each in listings if each is not None])
+
+    def counted(self, repo: HfRepo, commit: CachedCommit) -> CachedCommit:
+        """Looks for the large files of a commit, and sets its `absent_bytes`."""
+        absent = 0
+        for file in commit.files:
+            if file.oid is not None and not self.has(file.oid):
+                self.look_for(repo, commit.id, file)
+                if not (self.has(file.oid) or self._store.holds(file.oid, may_wait=False)):
+                    absent += file.size
+        return replace(commit, absent_bytes=absent)
 
     def read_small(self, repo: HfRepo, commit: str, file: HfFile) -> bytes | None:
         """The verified content of a small file, if a cache has it."""

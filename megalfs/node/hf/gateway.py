@@ -297,7 +297,7 @@ class HubGateway:
         revision = revision if own is None else own.id
         found = self._others.cached(repo, revision, within_s)
         if (found is None or is_provisional(found.files)) and _is_owner(request):
-            found = merged([found, self._found.listing(repo, revision, besides=self._cache)])
+            found = merged([found, self._found.best_listing(repo, revision, besides=self._cache)])
         if found is None or found.is_closed:
             return None
         return found if own is None else best_of([own, found])

@@ -438,10 +438,9 @@ class Others:
 
     def _content(self, repo: HfRepo, wanted: _HubQuery) -> bytes | None:
         if wanted.revision:
-            if (found := self._found.listing(repo, wanted.revision)) is None:
+            if (found := self._found.best_listing(repo, wanted.revision)) is None:
                 return None
-            for file in found.files:
-                self._found.look_for(repo, found.id, file)
+            found = self._found.counted(repo, found)
             self._announce_files(found)
             return msgspec.msgpack.encode(replace(found, is_closed=self.is_closed(repo)))
         kept = self._kept(wanted.folder, wanted.name)

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from megalfs.node.hf.wanted import WantedFile
     from megalfs.node.node import PeerNode
     from megalfs.node.pull.hf_target import HfAccess, HfTarget
+    from megalfs.store.hf_cache import HfCache
     from megalfs.store.hf_found import FoundModels
 
 
@@ -54,7 +55,7 @@ class HfLookup:
         """The lookup of a node. Kept answers and other caches stand in for `hub_upstream` only."""
         if not access.hub.url or access.hub.url != (node.settings.hub_upstream or "").rstrip("/"):
             return cls(access)
-        return cls(access, others, partial(_cached, found_models(node, access.cache), others))
+        return cls(access, others, partial(_cached, access.cache, found_models(node, access.cache), others))
 
     @property
     def headers(self) -> LinkHeaders:
@@ -107,10 +108,12 @@ class HfLookup:
 
 
 def _cached(
-    found: FoundModels, others: Others, repo: HfRepo, revision: str, within_s: float | None
+    cache: HfCache, found: FoundModels, others: Others, repo: HfRepo, revision: str, within_s: float | None
 ) -> CachedCommit | None:
     """A revision from this machine's caches. The cluster's caches add the files that those do not list."""
-    own = found.listing(repo, revision)
+    own = (
+        found.listing(repo, revision) if cache.commit(repo, revision) else found.best_listing(repo, revision)
+    )
     if own is not None and not is_provisional(own.files):
         return own
     return merged([own, others.cached(repo, revision if own is None else own.id, within_s)])

@@ -606,13 +606,13 @@ def test_a_neighbour_is_not_asked_for_the_list_again_with_each_file(
 
     async def scene(ann: PeerNode, _ours: PeerNode, _stranger: PeerNode) -> None:
         assert ann.found is not None
-        asked, listing = [], ann.found.listing
-        monkeypatch.setattr(ann.found, "listing", lambda *args: asked.append(args) or listing(*args))
+        asked, listing = [], ann.found.best_listing
+        monkeypatch.setattr(ann.found, "best_listing", lambda *args: asked.append(args) or listing(*args))
         peers = (HostPort("127.0.0.1", ann.port),)
         async with hub_node(tmp_path / "bob", upstream.url, peers=peers, cluster_secret=secret) as bob:
             for path, content in files.items():
                 assert (await get(bob, f"/acme/minilm/resolve/main/{path}")).body == content
-        assert len(asked) < len(files)
+        assert 0 < len(asked) < len(files)
 
     play(tmp_path, upstream.url, secret, scene)
 
@@ -672,5 +672,36 @@ def test_an_old_answer_gives_way_to_the_newer_commit_of_a_neighbour(
                 assert (await get(bob, INFO)).json()["sha"] == (theirs if cached == "newer" else ours).commit
                 if cached == "newer":
                     assert (await get(bob, "/acme/minilm/resolve/main/weights.bin")).body == WEIGHTS[1:]
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    "caches", [("ann/hub", "bob/hub"), ("ann/hub", "ann/more"), ("eve/more", "eve/last")]
+)
+def test_a_whole_commit_is_preferred_to_an_interrupted_download(tmp_path, upstream, secret, caches):
+    old = upstream.add("acme/minilm", FILES)
+    new = upstream.add("acme/minilm", FILES | {"model.safetensors": WEIGHTS * 2})
+    interrupted, repo = HfCache(tmp_path / caches[0]), HfRepo.parse("acme/minilm")
+    weights = fill_cache(interrupted.directory, "acme/minilm", new) / "model.safetensors"
+    weights.resolve().unlink()
+    weights.unlink()
+    interrupted.set_files(repo, new.commit, Hub(upstream.url).files(repo, new.commit))
+    fill_cache(tmp_path / caches[1], "acme/minilm", old)
+    upstream.is_down = True
+
+    def node(name, *peers):
+        return hub_node(
+            tmp_path / name,
+            upstream.url,
+            cluster_secret=secret,
+            hub_caches=(f"{tmp_path}/{name}/more", f"{tmp_path}/{name}/last"),
+            peers=tuple(HostPort("127.0.0.1", each.port) for each in peers),
+        )
+
+    async def run():
+        async with node("ann") as ann, node("bob") as bob, node("eve", ann, bob) as eve:
+            assert (await get(eve, INFO)).json()["sha"] == old.commit
+            assert (await get(eve, "/acme/minilm/resolve/main/model.safetensors")).body == WEIGHTS
 
     asyncio.run(run())
