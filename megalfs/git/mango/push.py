@@ -61,7 +61,7 @@ class MangoPush:
         self, account: MangoAccount, history: MangoHistory, local: LocalRepository, listed: ContractState
     ) -> None:
         self._account, self._history, self._local, self._listed = account, history, local, listed
-        self._old = {name: value for name, value in usable_refs(listed.refs.items()).items() if name != HEAD}
+        self._old = _branches_and_tags(listed)
         self._version = int(_git_choice("mango.snapshot", "2", "1"))
         networks = (IPFS, MEGALFS) if account.settings.ipfs else (MEGALFS, IPFS)
         self._network = _git_choice("mango.storage", *networks)
@@ -78,6 +78,7 @@ class MangoPush:
         secret, state = self._writer_key(), self._listed
         added: list[SnapshotEntry] = []
         stored_tips: set[str] = set()
+        base: set[SnapshotEntry] = set()  # what `added` builds on; a chain reorganisation may remove some
         for _ in range(TRIES):
             rejected = self._rejections(updates, state)
             if rejected and is_atomic:
@@ -89,14 +90,15 @@ class MangoPush:
                 return rejected
             entries = self._history.entries(state.snapshot_count)
             self._check_compatible(entries)
-            if not stored_tips.issuperset(tips):
-                added, stored_tips = self._store_objects(tips, entries), set(tips)
+            if not (stored_tips.issuperset(tips) and base.issubset(entries)):
+                added, stored_tips, base = self._store_objects(tips, entries), set(tips), set(entries)
             try:
                 self._commit(secret, state, refs, [*entries, *added])
             except RevertedError:
                 before, state = state, self._history.contract.state()
                 if state == before:
                     raise
+                self._old = _branches_and_tags(state)
             else:
                 remember_packs(self._local, [entry.git_name for entry in added if entry.is_pack])
                 return rejected
@@ -208,6 +210,10 @@ class MangoPush:
     def _count(self, stored: StorageName) -> StorageName:
         self._stored_bytes += stored.size
         return stored
+
+
+def _branches_and_tags(state: ContractState) -> dict[str, str]:
+    return {name: value for name, value in usable_refs(state.refs.items()).items() if name != HEAD}
 
 
 def _has_history(repo: Repo, roots: Sequence[str]) -> bool:

@@ -390,3 +390,15 @@ def test_keys_and_a_chain_without_blocks(servers: Servers, new_user: Callable[..
         pytest.raises(TemporaryError, match=r"transaction 0x\w{64} was not mined within"),
     ):
         inside(ann, lambda: node.transact(bytes.fromhex(secret), address, b"", wait_s=0))
+
+
+def test_a_push_whose_base_leaves_the_chain(servers: Servers, ann: Machine, bob: Machine, url: str) -> None:
+    ann.ok(f"megalfs mango grant {url} {servers.fund(bob)} && git -C w push origin main")
+    bob.ok(f"git clone {url} w")
+    head = commit(bob, "bobs").strip()
+    with servers.not_mining():
+        push = bob.start("git -C w push origin main:topic")
+        wait_until(lambda: int(servers.eth("txpool_status")["pending"], 16), "the transaction is sent")
+        servers.eth("anvil_rollback", 1)  # the block with Ann's push
+    assert push.wait().code == 0
+    assert cloned(ann, url).split() == [head, "HEAD", head, "refs/heads/topic"]
