@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, cast
 
 from msgspec import Meta, Struct
@@ -75,6 +76,7 @@ class EthereumNode:
             NotAuthorisedError: the account cannot pay the fee.
             TemporaryError: no block had it in time.
         """
+        self._wait_for_earlier(address_of(secret), wait_s)
         name = self._send(secret, to, calldata)
         deadline_s, pause_s = time.monotonic() + wait_s, POLL_S_MIN
         while (receipt := self._receipt(name)) is None:
@@ -90,6 +92,21 @@ class EthereumNode:
         if not int(receipt.status, 16):
             raise RevertedError(f"the contract rejected the transaction {name}")
         return receipt
+
+    def _wait_for_earlier(self, sender: str, wait_s: float) -> None:
+        """An interrupted command may have sent the same call. Once that is mined, the contract refuses for free."""
+        count = partial(self._number, "eth_getTransactionCount", sender)
+        sent, deadline_s = count("pending"), time.monotonic() + wait_s
+        if count("latest") >= sent:
+            return
+        self._say(f"waiting for a block with an earlier transaction of {sender}")
+        while count("latest") < min(sent, count("pending")):  # the node may also drop it
+            if time.monotonic() > deadline_s:
+                raise TemporaryError(
+                    f"an earlier transaction of {sender} was not mined within {wait_s:.0f} s",
+                    hint="no new one was sent; try again later",
+                )
+            time.sleep(POLL_S_MAX)
 
     def _send(self, secret: bytes, to: str, calldata: bytes, tries: int = NONCE_TRIES) -> str:
         """Returns the transaction's hash."""

@@ -80,6 +80,7 @@ class MangoPush:
         stored_tips: set[str] = set()
         base: set[SnapshotEntry] = set()  # what `added` builds on; a chain reorganisation may remove some
         for _ in range(TRIES):
+            updates = [update for update in updates if not self._is_done(update, state)]
             rejected = self._rejections(updates, state)
             if rejected and is_atomic:
                 return {update.ref: "atomic push failed" for update in updates} | rejected
@@ -112,6 +113,10 @@ class MangoPush:
                 hint=f"its owner can run: megalfs mango grant mango://{contract.address} {address}",
             )
         return secret
+
+    def _is_done(self, update: RefUpdate, state: ContractState) -> bool:
+        """Whether another transaction, such as that of an interrupted push, has made this change meanwhile."""
+        return self._listed.refs.get(update.ref, "") != update.new == state.refs.get(update.ref, "")
 
     def _rejections(self, updates: Sequence[RefUpdate], state: ContractState) -> dict[str, str]:
         rejected = {update.ref: why for update in updates if (why := self._rejection(update, state))}

@@ -402,3 +402,18 @@ def test_a_push_whose_base_leaves_the_chain(servers: Servers, ann: Machine, bob:
         servers.eth("anvil_rollback", 1)  # the block with Ann's push
     assert push.wait().code == 0
     assert cloned(ann, url).split() == [head, "HEAD", head, "refs/heads/topic"]
+
+
+def test_a_repeated_push_pays_once(servers: Servers, ann: Machine, url: str) -> None:
+    address = servers.fund(ann)
+
+    def sent() -> int:
+        return int(servers.eth("eth_getTransactionCount", address, "pending"), 16) - 1  # after `mango new`
+
+    with servers.not_mining():
+        first = ann.start("git -C w push origin main")
+        wait_until(sent, "the transaction is sent")
+        first.kill()
+        second = ann.start("git -C w push origin main", until="waiting for")
+    assert (second.wait().code, sent()) == (0, 1)
+    assert cloned(ann, url) == refs(ann)
