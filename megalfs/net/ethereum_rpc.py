@@ -12,7 +12,7 @@ from typing import Annotated, cast
 from msgspec import Meta, Struct
 
 from megalfs.core.ethereum import EthereumTransaction, address_of, ether_text, keccak256
-from megalfs.errors import NotAuthorisedError, OriginRefusedError, PolicyError, TemporaryError
+from megalfs.errors import MegalfsError, NotAuthorisedError, PolicyError, TemporaryError
 from megalfs.net.json_rpc import JsonRpc, RpcError
 
 MINED_S_MAX = 600.0
@@ -154,7 +154,7 @@ class EthereumNode:
         return 2 * int(base, 16) + tip, tip  # the base fee takes six full blocks to double
 
     def _receipt(self, name: str) -> Receipt | None:
-        with suppress(TemporaryError, OriginRefusedError):  # the transaction is out, so keep asking
+        with suppress(MegalfsError):  # the transaction is out, so keep asking
             return self._rpc.call(cast("type[Receipt]", Receipt | None), "eth_getTransactionReceipt", name)
         return None
 

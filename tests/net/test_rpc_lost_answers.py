@@ -34,3 +34,23 @@ def test_the_error_hides_the_api_key(error: TemporaryError) -> None:
 def test_the_hint_names_the_transaction(error: TemporaryError) -> None:
     assert "the transaction 0x" in error.line
     assert "may still be mined" in error.line
+
+
+@pytest.mark.parametrize(
+    ("status", "page"), [(429, b'{"code":-32007,"message":"slow down"}'), (200, b"<html>"), (404, b"")]
+)
+def test_an_error_page_does_not_end_the_wait(
+    monkeypatch: pytest.MonkeyPatch, status: int, page: bytes
+) -> None:
+    pages = [page]
+    results = {"eth_getBlockByNumber": {}, "eth_getTransactionReceipt": {"status": "0x1", "gasUsed": "0x7"}}
+
+    def send(_client: HttpClient, _method: str, url: str, body: bytes, **_: object) -> Reply:
+        method = json.loads(body)["method"]
+        if method == "eth_getTransactionReceipt" and pages:
+            return Reply(status, {}, pages.pop(), url)
+        return Reply(200, {}, json.dumps({"id": 0, "result": results.get(method, "0x1")}).encode(), url)
+
+    monkeypatch.setattr(HttpClient, "send", send)
+    node = EthereumNode("http://127.0.0.1:1", {}, fee_wei_max=1, say=print)
+    assert node.transact(b"\1" * 32, "", b"").gas == 7
