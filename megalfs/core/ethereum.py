@@ -66,7 +66,8 @@ def parse_address(text: str) -> str:
         UsageError: it is malformed, or has mixed case and a wrong checksum.
     """
     if not re.fullmatch(r"0x[0-9a-fA-F]{40}", text):
-        raise UsageError(f"not an Ethereum address: {text[:50]!r}", hint="0x and 40 hex digits are expected")
+        shown = "it may be a private key" if re.search(r"[0-9a-fA-F]{64}", text) else repr(text[:50])
+        raise UsageError(f"not an Ethereum address: {shown}", hint="0x and 40 hex digits are expected")
     digits = text[2:].lower()
     pairs = zip(digits, keccak256(digits.encode()).hex(), strict=False)
     checked = "".join(digit.upper() if mark >= "8" else digit for digit, mark in pairs)
