@@ -23,7 +23,7 @@ from megalfs.core.registry import (
 from megalfs.errors import BusyError, PolicyError
 from megalfs.net.bitcoin import REJECTED, SATOSHI_PER_BTC
 from megalfs.net.json_rpc import RpcError
-from megalfs.store.records import create_record, read_record
+from megalfs.store.records import create_record, read_record, write_record
 
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
@@ -77,17 +77,26 @@ class Registrar:
                     raise BusyError(
                         f"{other.claim.name} was just reserved; the limit is one reservation an hour"
                     )
-            new = Registration(claim, now, self._sign(claim, claim.reservation))
-            registration = create_record(self._path(claim, "reservation"), new)
+            registration = create_record(self._path(claim, "reservation"), self._begin(claim, now))
         try:
             return self.advance(registration, height)
         except RpcError as error:
             if error.code in REJECTED:  # only the user may decide to pay for another transaction
                 self._path(claim, "reveal").unlink(missing_ok=True)
                 if self._chain.table.reserved_at(registration.claim.reservation) is None:
-                    self._end(claim)
+                    write_record(self._path(claim, "rejected"), registration)
+                    self._path(claim, "reservation").unlink(missing_ok=True)
                 error.hint = "the same command now makes a new transaction"
             raise
+
+    def _begin(self, claim: NameClaim, now: float) -> Registration:
+        """Keeps the salt of a reservation that the Bitcoin node rejected, since other nodes may still mine it."""
+        earlier = read_record(self._path(claim, "rejected"), Registration)
+        if earlier is not None and earlier.claim.key_hash == claim.key_hash:
+            claim = earlier.claim
+            if self._chain.table.reserved_at(claim.reservation) is not None:
+                return earlier
+        return Registration(claim, now, self._sign(claim, claim.reservation))
 
     def advance(self, registration: Registration, height: int) -> RegistrationState:
         """Sends the transaction that is due, also if it was sent before: a mempool may have dropped it."""
@@ -132,7 +141,7 @@ class Registrar:
         return transaction
 
     def _end(self, claim: NameClaim) -> None:
-        for step in ("reveal", "reservation"):
+        for step in ("rejected", "reveal", "reservation"):
             self._path(claim, step).unlink(missing_ok=True)
 
     def _path(self, claim: NameClaim, step: str) -> Path:

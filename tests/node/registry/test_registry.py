@@ -122,3 +122,21 @@ def test_fees_lost_answers_and_expiry(table: RegistryTable, tmp_path: Path) -> N
     assert wallet.sent[3:] == [f"4 {ANN.reveal}"] * 2
     with pytest.raises(PolicyError, match="expired"):
         register(1001)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_rejected_reservation_counts_if_it_is_mined(
+    table: RegistryTable, tmp_path: Path, *, is_replaced: bool
+) -> None:
+    wallet, fresh = Wallet(), NameClaim("megalfs", "cjb", ANN.key_hash, "t" * 11)
+    registrar = Registrar(NameChain(wallet, table), Root.open(tmp_path / "root", create=True))
+    registrar.register(ANN, height=0, now=0)
+    wallet.failure = RpcError("node", -26, "mempool min fee not met")  # other nodes still have it
+    with pytest.raises(RpcError):
+        registrar.register(fresh, height=0, now=0)
+    wallet.failure = None
+    if is_replaced:
+        registrar.register(fresh, height=0, now=0)
+    apply(table, {1: [ANN.reservation]})
+    assert registrar.register(fresh, height=6, now=0).state == "revealed"
+    assert wallet.sent[-1] == f"{2 + is_replaced} {ANN.reveal}"
