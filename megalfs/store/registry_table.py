@@ -37,6 +37,10 @@ class RegistryTable:
         rows = self._db.rows("SELECT height, hash FROM blocks ORDER BY height DESC LIMIT 1")
         return cast("Tip", rows[0]) if rows else None
 
+    def blocks(self) -> list[Tip]:
+        """The blocks whose hashes are kept, the oldest first."""
+        return cast("list[Tip]", self._db.rows("SELECT height, hash FROM blocks ORDER BY height"))
+
     def append(self, tip: Tip | None, blocks: Iterable[BitcoinBlock]) -> None:
         """Applies the blocks that follow `tip`."""
         with self._db.writing() as db:
@@ -45,12 +49,12 @@ class RegistryTable:
                 db.execute("INSERT INTO blocks VALUES (?, ?)", (block.height, block.hash))
                 db.execute("DELETE FROM blocks WHERE height <= ?", (block.height - BLOCKS_KEPT,))
 
-    def undo(self, tip: Tip) -> None:
-        """Takes back the last block. After the oldest hash that is kept, the table is empty and starts again."""
+    def undo(self, tip: Tip, count: int = 1) -> None:
+        """Takes back the last blocks. After the oldest hash that is kept, the table is empty and starts again."""
         with self._db.writing() as db:
             if self.tip() == tip:
-                db.execute("DELETE FROM blocks WHERE height = ?", tip[:1])
-                first = tip[0] if self.tip() else 0
+                db.execute("DELETE FROM blocks WHERE height > ?", (tip[0] - count,))
+                first = tip[0] - count + 1 if self.tip() else 0
                 db.execute("DELETE FROM reservations WHERE height >= ?", (first,))
                 db.execute("DELETE FROM names WHERE height >= ?", (first,))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from bisect import bisect_left
 from typing import TYPE_CHECKING
 
 from megalfs.core.registry import CONFIRMATIONS_MIN, MAINNET_START, BitcoinBlock, RegisteredName
@@ -39,21 +40,34 @@ class NameChain:
         deadline_s = float("inf")  # starts with the first step, so that each call makes progress
         while True:
             tip, info = self.table.tip(), self.bitcoin.info()  # in this order: another process may append
-            if info.headers > info.blocks + 1:
+            is_behind = info.headers > info.blocks + 1
+            start = MAINNET_START if info.chain == "main" else 0
+            if tip and (
+                tip[0] < start  # the table is from a test chain
+                or (not (is_behind and tip[0] > info.blocks) and self._is_replaced(tip, info.blocks))
+            ):
+                self._undo(tip, info.blocks)
+                continue
+            if is_behind:
                 raise TemporaryError(
                     f"the Bitcoin node has only {info.blocks} of {info.headers} blocks so far"
                 )
-            height = tip[0] + 1 if tip else MAINNET_START if info.chain == "main" else 0
-            is_replaced = tip and (tip[0] > info.blocks or self.bitcoin.block_hash(tip[0]) != tip[1])
-            if not is_replaced and height > info.blocks:
+            height = tip[0] + 1 if tip else start
+            if height > info.blocks:
                 return info.blocks
             if time.monotonic() > deadline_s:
                 raise StillReadingError(f"reading names on Bitcoin: block {height} of {info.blocks}")
             deadline_s = min(deadline_s, time.monotonic() + READ_S_MAX)
-            if tip and is_replaced:
-                self.table.undo(tip)
-            else:
-                self.table.append(tip, self._blocks(tip, range(height, info.blocks + 1), deadline_s))
+            self.table.append(tip, self._blocks(tip, range(height, info.blocks + 1), deadline_s))
+
+    def _is_replaced(self, block: Tip, height: int) -> bool:
+        return block[0] > height or self.bitcoin.block_hash(block[0]) != block[1]
+
+    def _undo(self, tip: Tip, height: int) -> None:
+        """Takes back all replaced blocks in one step, so that no lookup answers from the rest of them."""
+        below = [block for block in self.table.blocks() if block[0] < tip[0]]
+        valid = bisect_left(below, True, key=lambda block: self._is_replaced(block, height))
+        self.table.undo(tip, count=len(below) - valid + 1)
 
     def _blocks(self, tip: Tip | None, heights: range, deadline_s: float) -> list[BitcoinBlock]:
         """Reads blocks until the time is up, or until the chain changes under the reader."""

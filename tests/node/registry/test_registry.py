@@ -11,6 +11,7 @@ import pytest
 
 from megalfs.core.registry import BitcoinBlock, NameClaim, may_have_texts, text_of
 from megalfs.errors import PolicyError, TemporaryError, UsageError
+from megalfs.net.bitcoin import ChainInfo
 from megalfs.net.json_rpc import RpcError
 from megalfs.node.registry.chain import NameChain
 from megalfs.node.registry.registrar import Registrar
@@ -140,3 +141,39 @@ def test_a_rejected_reservation_counts_if_it_is_mined(
     apply(table, {1: [ANN.reservation]})
     assert registrar.register(fresh, height=6, now=0).state == "revealed"
     assert wallet.sent[-1] == f"{2 + is_replaced} {ANN.reveal}"
+
+
+class Fork:
+    """As `BitcoinNode`, with empty blocks. Those from `start` on differ from the blocks of `apply`."""
+
+    def __init__(self, info: ChainInfo, start: int) -> None:
+        self.info, self.start = lambda: info, start
+
+    def block_hash(self, height: int) -> str:
+        assert height <= self.info().blocks
+        return f"{height}{'b' * (height >= self.start)}"
+
+    def block(self, height: int) -> BitcoinBlock:
+        return BitcoinBlock(height, self.block_hash(height), self.block_hash(height - 1), [])
+
+
+@pytest.mark.parametrize(
+    ("info", "start", "is_found"),
+    [
+        (ChainInfo("signet", 50, 50), 0, False),
+        (ChainInfo("signet", 50, 99), 0, False),
+        (ChainInfo("main", 3, 980_000), 0, False),
+        (ChainInfo("regtest", 50, 50), 6, False),
+        (ChainInfo("regtest", 50, 50), 12, True),
+        (ChainInfo("regtest", 3, 50), 99, True),  # the node downloads the same chain again
+    ],
+)
+def test_replaced_blocks_give_no_answer(
+    table: RegistryTable, monkeypatch: pytest.MonkeyPatch, info: ChainInfo, start: int, *, is_found: bool
+) -> None:
+    monkeypatch.setattr("megalfs.node.registry.chain.READ_S_MAX", -1)  # the time is up after one step
+    apply(table, {height: [] for height in range(30)} | {0: [ANN.reservation], 6: [ANN.reveal]})
+    owner = None
+    with suppress(TemporaryError):
+        owner = NameChain(Fork(info, start), table).lookup("megalfs", "cjb")
+    assert (owner is not None) == is_found
