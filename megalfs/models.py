@@ -29,6 +29,7 @@ from megalfs.core.tally import Snapshot
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
 from megalfs.library import Progress, Texts, blocking, listed, pull_here, settings_with
 from megalfs.node.api import open_weights
+from megalfs.node.hf.login import hf_token
 from megalfs.node.pull.hf_lookup import HfLookup
 from megalfs.node.pull.hf_target import (
     HF_SCHEME,
@@ -43,7 +44,7 @@ from megalfs.node.pull.hf_weights import HfWeights
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.blobs import store_for_pull
-from megalfs.store.hf_cache import HfCache, hf_token, is_set
+from megalfs.store.hf_cache import HfCache, is_set
 from megalfs.tensors import Tensors, TensorSlice, loader
 
 __all__ = [
@@ -210,10 +211,9 @@ def _access(
     if cache_dir is not None:
         cache = HfCache.of({**environ, "HF_HUB_CACHE": os.fspath(cache_dir)})
         access = replace(access, cache=replace(cache, directory=cache.directory.absolute()))
-    if token is None:
-        return access
-    shown = hf_token(os.environ, is_asked=True) if token is True else token or ""
-    return replace(access, hub=replace(access.hub, token=shown))
+    if token is None or token is True:  # a login is not renewed at `endpoint`
+        return replace(access, login=partial(hf_token, os.environ, is_asked=token is True))
+    return replace(access, hub=replace(access.hub, token=token or ""), login=None)
 
 
 def _directory(local_dir: str | os.PathLike[str] | None) -> Path | None:

@@ -138,6 +138,7 @@ class StandInHub:
     before_block: Callable[[int], None] = lambda _: None
     flips: int | None = None  # the byte at this offset of large files is corrupted once
     is_down: bool = False
+    logins: int = 0  # the number of the one valid browser login, which is the owner's
     tls: ssl.SSLContext | None = None
     round_trip_s: float = 0.0  # each request waits this long, and so does each handshake of TCP or TLS
     connections: list[socket.socket] = field(default_factory=list)
@@ -238,7 +239,24 @@ class _Handler(BaseHTTPRequestHandler):
 
     @property
     def _token(self) -> str:
-        return self.headers.get("Authorization", "").removeprefix("Bearer ")
+        token = self.headers.get("Authorization", "").removeprefix("Bearer ")
+        return OWNER if token == f"hf_oauth_{self.owner.logins}" else token
+
+    def _oauth(self, step: str, form: dict[str, list[str]]) -> None:
+        """Follows RFC 8628, and `utils/_oauth_device.py` of huggingface_hub 2.9. The user agrees at once."""
+        hub = self.owner
+        current = [f"refresh_{hub.logins}"]
+        if step == "device":
+            self._json({"device_code": "device", "user_code": "CODE", "verification_uri": hub.url})
+        elif step == "revoke":
+            hub.logins += form.get("token") == current
+            self._json({})
+        elif form.get("device_code") == ["device"] or form.get("refresh_token") == current:
+            hub.logins += 1
+            tokens = {"access_token": f"hf_oauth_{hub.logins}", "refresh_token": f"refresh_{hub.logins}"}
+            self._json(tokens | {"expires_in": 30 * 86400})
+        else:
+            self._fail(400, "", "invalid_grant")
 
     def _answer(self) -> None:
         self.path = self.path.removeprefix(self.owner.prefix)
@@ -258,6 +276,12 @@ class _Handler(BaseHTTPRequestHandler):
         if is_refused:
             wait = hub.limit_headers if hub.refusal in {429, 503} else {}
             self._fail(hub.refusal or 0, "", "too many requests", wait)
+        elif parts.path.startswith("/oauth/"):
+            self._oauth(parts.path.removeprefix("/oauth/"), parse_qs(body.decode()))
+        elif self._token.startswith("hf_oauth_"):
+            self._fail(401, "", "the token has expired")
+        elif parts.path == "/api/whoami-v2" and self._token == OWNER:
+            self._json({"name": "owner", "orgs": []})
         elif parts.path == "/api/models":
             self._json(
                 [

@@ -137,6 +137,7 @@ def test_processes_are_started_in_one_place(modules: list[Module]) -> None:
             "git/gitcmd.py",
             "git/lfs_agent.py",
             "git/lfs_agent_login.py",
+            "node/hf/login.py",  # it runs only `hf`
         }:
             assert "subprocess" not in {name for _, name in imports}, path
 

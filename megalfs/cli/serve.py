@@ -221,10 +221,11 @@ def _links(context: Context) -> list[ServiceFactory]:
     from megalfs.git.repos.service import repo_layer
     from megalfs.net.hf import Hub
     from megalfs.node.hf.kept_models import HubNames
+    from megalfs.node.hf.login import hf_token
     from megalfs.node.keeper import Keeper
     from megalfs.node.p2p import P2pOptions
     from megalfs.node.pull.hf_target import HfAccess
-    from megalfs.store.hf_cache import HfCache, hf_token
+    from megalfs.store.hf_cache import HfCache
 
     settings = context.settings()
     options = P2pOptions(
@@ -233,8 +234,8 @@ def _links(context: Context) -> list[ServiceFactory]:
         bootstrap=settings.bootstrap_nodes,
         certificates=context.args.cert_path,
     )
-    hub = Hub((settings.hub_upstream or "").rstrip("/"), hf_token(context.environ), context.proxies())
-    access = HfAccess(hub=hub, cache=HfCache.of(context.environ))
+    hub = Hub((settings.hub_upstream or "").rstrip("/"), proxies=context.proxies())
+    access = HfAccess(hub=hub, cache=HfCache.of(context.environ), login=lambda: hf_token(context.environ))
     return [repo_layer(options), lambda node: Keeper(node, HubNames(node, access))]
 
 

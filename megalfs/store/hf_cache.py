@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from megalfs.core.hf import HfRepo
 
 LOCAL_TREES = ".cache/huggingface/trees"  # in a directory that `hf download --local-dir` filled
-TOKEN_BYTES_MAX = 4096
 TREE_VERSION = 1  # `format_version` of huggingface_hub/_tree_cache.py
 SMALL_BYTES_MAX = 10_000_000  # the Hub keeps no larger file in git itself
 HASHED_MAX = 32_768  # files without a symlink or a list, whose ids are remembered
@@ -358,25 +357,10 @@ def drop_link(path: Path) -> None:
             path.unlink()
 
 
-def hf_token(environ: Mapping[str, str], *, is_asked: bool = False) -> str:
-    """The token that this user's clients send to the Hub; "" when there is none.
-
-    Args:
-        is_asked: the caller asked for the token, so `HF_HUB_DISABLE_IMPLICIT_TOKEN` does not apply.
-    """
-    if is_set(environ, "HF_HUB_DISABLE_IMPLICIT_TOKEN") and not is_asked:
-        return ""
-    named = environ.get("HF_TOKEN") or environ.get("HUGGING_FACE_HUB_TOKEN")
-    if named:
-        return named.strip()
+def token_path(environ: Mapping[str, str]) -> Path:
+    """The file in which clients with this environment keep their active token."""
     path = environ.get("HF_TOKEN_PATH")
-    try:
-        with (_expanded(path, environ) if path else hf_home(environ) / "token").open(
-            encoding="ascii"
-        ) as file:
-            return file.read(TOKEN_BYTES_MAX).strip()
-    except (OSError, UnicodeDecodeError):
-        return ""
+    return _expanded(path, environ) if path else hf_home(environ) / "token"
 
 
 def is_offline(environ: Mapping[str, str]) -> bool:

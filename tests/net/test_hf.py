@@ -22,7 +22,8 @@ from megalfs.errors import (
 )
 from megalfs.net import reach
 from megalfs.net.hf import Hub, HubDropError, HubHangError, HubRefusalError
-from megalfs.store.hf_cache import HfCache, hf_token
+from megalfs.node.hf.login import hf_token
+from megalfs.store.hf_cache import HfCache
 
 WEIGHTS = bytes(range(256)) * 100
 MODEL = HfRepo("models", "acme/tiny")

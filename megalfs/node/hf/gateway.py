@@ -91,7 +91,8 @@ ADMITTED_S = 600.0  # before a token is shown to the Hub again
 _FORWARDED_HEADERS = frozenset(
     {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
 )
-_PATHS = ("/api/", "/v1/reconstructions/", "/v2/")
+_PATHS = ("/api/", "/v1/reconstructions/", "/v2/", "/oauth/")
+_LOGIN_PATHS = ("/oauth/device", "/oauth/token", "/oauth/revoke", "/api/credentials/revoke")
 
 
 class HubGateway:
@@ -133,6 +134,7 @@ class HubGateway:
             web.get("/v1/reconstructions/{hash}", self._for_clients(self._xet.reconstruction)),
             web.get("/v2/reconstructions/{hash}", self._for_clients(_has_no_such_version)),
             web.get("/v2/{repo:.+?}/manifests/{tag}", self._for_clients(self._quantized)),
+            *(web.post(path, self._for_clients(self._login)) for path in _LOGIN_PATHS),
             web.get("/api/{path:.+}", self._for_clients(self._api)),
             web.post("/api/{path:.+}", self._for_clients(self._question)),
             # The longest name is tried first, since a repository or its owner may be named `resolve`.
@@ -323,6 +325,18 @@ class HubGateway:
         path, body = request.rel_url.raw_path_qs, await request.read()
         kind = request.headers.get("Content-Type", "")
         return _answer(request, self._url, await in_daemon_thread(self._hub(request).post, path, body, kind))
+
+    async def _login(self, request: web.Request) -> web.StreamResponse:
+        """Passes on a request that begins, renews or ends a login. Nothing of it is stored."""
+        body, kind = await request.read(), request.headers.get("Content-Type", "")
+        try:
+            reply = await in_daemon_thread(self._hub(request).forward, request.path, body, kind)
+        except TemporaryError as error:
+            return _refusal(BRIEFLY_AWAY, error.line)  # raising it would repeat the request
+        headers = _forwarded_headers(reply) | {"Cache-Control": "no-store"}
+        return web.Response(
+            status=reply.status, body=reply.body, headers=headers, content_type="application/json"
+        )
 
     async def _xet_token(self, request: web.Request) -> web.StreamResponse:
         return await self._xet.token(request, self._hub(request))

@@ -74,6 +74,7 @@ class HubNames:
         hub = access.hub
         self._answers = HubAnswers(self._others)
         self._access = replace(access, hub=KnownHub(hub.url, hub.token, hub.proxies, answers=self._answers))
+        self._headers: dict[str, str] = {}
         self.last_answers = LastAnswers([hub.url])
         """When the Hub last answered. An answer from a cache does not count."""
         self._newest: dict[str, _Resolved] = {}
@@ -139,7 +140,16 @@ class HubNames:
         except (OSError, msgspec.MsgspecError):
             self.newest(name)
             return self._newest[name]
+        self._log_in()
         return self._read(name, target)
+
+    def _log_in(self) -> None:
+        """Follows a new or renewed login. Resolved files get its token too, since they share `_headers`."""
+        self._access = self._access.logged_in()
+        if headers := self._access.hub.headers:
+            self._headers.update(headers)
+        else:
+            self._headers.clear()
 
     def _record_of(self, name: str, tree: Oid) -> Path:
         """The file that names the commit of a version."""
@@ -148,6 +158,7 @@ class HubNames:
     def _resolve(self, name: str) -> SignedName:
         target = HfTarget.parse(HF_SCHEME + name.removeprefix(HUB_NAMES))
         known = self._newest.get(name)
+        self._log_in()
         if (
             known is not None
             and known.commit == self._access.hub.commit(target.repo, target.revision)
@@ -174,7 +185,7 @@ class HubNames:
         entries = [entry for entry, _ in read]
         own = self._located_by_name.setdefault(name, {})
         for entry, file in zip(entries, wanted, strict=True):
-            own[entry.oid] = self.located[entry.oid] = Located(origins={file.url: hub.headers})
+            own[entry.oid] = self.located[entry.oid] = Located(origins={file.url: self._headers})
         content = Tree.of(entries).encode()
         oid, sizes = Oid(hashlib.sha256(content).digest()), {entry.oid: entry.size for entry in entries}
         if commit.is_restricted:

@@ -28,7 +28,7 @@ from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.wanted import WantedFile, are_many
 from megalfs.node.pull.hf_lookup import HfLookup
 from megalfs.node.pull.hf_share import HfShare
-from megalfs.node.pull.hf_target import OtherVersionError
+from megalfs.node.pull.hf_target import HfAccess, OtherVersionError
 from megalfs.node.pull.job import Job, Jobs, small_job
 from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
@@ -81,7 +81,6 @@ class HfPull:
         )
         self._lookup = HfLookup.of(node, access, self._others)
         self._is_upstream = self._lookup.is_upstream
-        self._access = self._lookup.access
         self._target = target
         self._directory = directory
         self._listing: HfListing | None = None
@@ -105,6 +104,10 @@ class HfPull:
         self.stop = StopSignal()  # `begin` then writes no further file
         self.bytes_total = 0
         self.read = Jobs()  # the small files that `begin` has written so far
+
+    @property
+    def _access(self) -> HfAccess:
+        return self._lookup.access
 
     def look_up(self) -> None:
         """Asks the Hub for the list of files.

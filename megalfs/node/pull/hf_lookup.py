@@ -63,7 +63,8 @@ class HfLookup:
         return self.access.hub.pull_headers(retry_s=self._answers.outage.retry_s)
 
     def files(self, target: HfTarget) -> HfListing:
-        """As `HfAccess.files`."""
+        """As `HfAccess.files`. `access` then has the user's token."""
+        self.access = self.access.logged_in()
         return self._answers.outage.outlasting(self.access.hub, partial(self._resolve, target))
 
     def read_small(self, others: Others, wanted: WantedFile) -> Fetched:

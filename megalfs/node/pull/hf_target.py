@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 from typing import Self
 from urllib.parse import unquote
@@ -24,7 +25,8 @@ from megalfs.core.hf import CachedCommit, Commit, HfFile, HfRepo, is_provisional
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, PolicyError, TemporaryError, UsageError
 from megalfs.net import reach
 from megalfs.net.hf import Hub, HubLimitError, HubRefusalError
-from megalfs.store.hf_cache import HfCache, hf_token, is_offline, local_files
+from megalfs.node.hf.login import hf_token
+from megalfs.store.hf_cache import HfCache, is_offline, local_files
 from megalfs.store.hf_lists import recorded_list
 
 log = logging.getLogger(__name__)
@@ -100,6 +102,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
     """The Hub as this user sees it, and the cache of this user's clients.
 
     Attributes:
+        login: returns the current token, for `logged_in`. Without it, the token of `hub` stays.
         include, exclude: patterns of paths, as `hf download` reads them.
         is_offline: only this disk is asked.
         directory: the destination, if it is not the cache. A client may have stored a list there.
@@ -113,6 +116,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
 
     hub: Hub
     cache: HfCache
+    login: Callable[[], str] | None = None
     include: tuple[str, ...] = ()
     exclude: tuple[str, ...] = ()
     is_offline: bool = False
@@ -141,12 +145,19 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         """
         url = (environ.get("HF_ENDPOINT") or upstream or "").rstrip("/")
         return cls(
-            hub=Hub(url, hf_token(environ), proxies),
+            hub=Hub(url, proxies=proxies),
+            login=partial(hf_token, dict(environ)),
             cache=HfCache.of(environ),
             include=tuple(include),
             exclude=tuple(exclude),
             is_offline=is_offline(environ),
         )
+
+    def logged_in(self) -> Self:
+        """This access with the user's current token. Blocks."""
+        if self.login is None or self.is_offline:
+            return self
+        return replace(self, hub=replace(self.hub, token=self.login()))
 
     def files(self, target: HfTarget) -> HfListing:
         """Resolves a target; from the cache while the Hub is away. Blocks.
