@@ -117,7 +117,7 @@ def parse_http_url(text: str) -> str:
         UsageError: another scheme, userinfo, no host, a bad port, a fragment, a space, control or non-ASCII
             character, a backslash, or more than 2048 characters.
     """
-    fault = f"not a usable http(s) URL: {text[:200]!r}"
+    fault = f"not a usable http(s) URL: {_without_secrets(text)[:200]!r}"
     if len(text) > URL_CHARS_MAX or not all("!" <= char <= "~" and char not in '\\"<>^`|' for char in text):
         raise UsageError(fault)
     try:
@@ -126,8 +126,21 @@ def parse_http_url(text: str) -> str:
         raise UsageError(fault) from e
     if parts.scheme not in ("http", "https") or "@" in parts.netloc or parts.fragment:
         raise UsageError(fault, hint="only http and https, without user, password or fragment")
-    HostPort.parse(parts.netloc, default_port=443 if parts.scheme == "https" else 80)
+    try:
+        HostPort.parse(parts.netloc, default_port=443 if parts.scheme == "https" else 80)
+    except UsageError:
+        if "@" in text:  # a password with a slash looks like a port
+            raise UsageError(fault) from None
+        raise
     return text
+
+
+def _without_secrets(url: str) -> str:
+    """A malformed URL for a message. It lacks the login, and long words that may be API keys."""
+    start, at, rest = url.rpartition("@")
+    scheme, mark, _ = start.partition("://")
+    shown = f"{scheme + mark if mark else ''}...@{rest}" if at else rest
+    return re.sub(r"(?<=[^/][/=])[\w-]{20,}", "...", shown)
 
 
 def parse_s3_url(text: str) -> str:

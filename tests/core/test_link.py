@@ -251,3 +251,18 @@ def test_a_default_port() -> None:
 def test_bad_addresses_are_refused(text: str) -> None:
     with pytest.raises(UsageError):
         HostPort.parse(text)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "http://u:SECRET@server:9",
+        "http://u:SECRET/x@server",
+        "wss://server/v3/" + "SECRET" * 4,
+        "server/?key=" + "SECRET" * 4,
+    ],
+)
+def test_a_refused_url_is_shown_without_secrets(url):
+    with pytest.raises(UsageError, match="server") as raised:
+        parse_http_url(url)
+    assert "SECRET" not in str(raised.value)
