@@ -282,6 +282,8 @@ class _Handler(BaseHTTPRequestHandler):
             self._fail(401, "", "the token has expired")
         elif parts.path == "/api/whoami-v2" and self._token == OWNER:
             self._json({"name": "owner", "orgs": []})
+        elif found := re.match(r"(?:/api)?/buckets/([^/]+/[^/]+)(?:/([a-z-]+)/?(.*))?", parts.path):
+            self._bucket(found[1], found[2], unquote(found[3] or ""), parse_qs(parts.query), body)
         elif parts.path == "/api/models":
             self._json(
                 [
@@ -309,6 +311,25 @@ class _Handler(BaseHTTPRequestHandler):
             self._send_file(repository.files[unquote(found[3])], {"X-Repo-Commit": repository.commit})
         else:
             self._fail(404, "", "not found")
+
+    def _bucket(self, name: str, route: str, path: str, query: dict[str, list[str]], body: bytes) -> None:
+        """Shows a model as a bucket, as `hf_api.py` of huggingface_hub 2.9 reads one. A page has one file."""
+        if (repository := self._repository("models", name, "main")) is None:
+            return
+        url, at = f"{self.owner.url}/api/buckets/{name}", int(query.get("cursor", ["0"])[0])
+        entries = [file.entry(each) | {"xetHash": file.xet} for each, file in repository.files.items()]
+        if route == "tree":
+            link = {"Link": f'<{url}/tree?cursor={at + 1}>; rel="next"'} if entries[at + 1 :] else {}
+            self._json(entries[at : at + 1], link)
+        elif route == "paths-info":
+            self._json([each for each in entries if each["path"] in json.loads(body)["paths"]])
+        elif route == "resolve":
+            self._resolve("models", name, "main", path)
+        else:
+            created = "2026-01-01T00:00:00.000Z"
+            self._json(
+                {"id": name, "private": True, "createdAt": created, "size": 0, "totalFiles": len(entries)}
+            )
 
     def _repository(self, kind: str, name: str, revision: str) -> Repository | None:
         """Returns the repository if the client may list it. Otherwise sends a refusal and returns None."""

@@ -239,10 +239,12 @@ class Hub(Struct, frozen=True):
         headers = {**self.headers, "Content-Type": kind}
         return self._asked(lambda: self._client.post(self.url + path, body, headers=headers))
 
-    def forward(self, path: str, body: bytes, kind: str) -> Reply:
-        """As `post`, but sends the request once, and also returns a refusal. A refresh token may work only once."""
-        headers = {**self.headers, "Content-Type": kind}
-        return self._client.post(self.url + path, body, headers=headers)
+    def forward(self, method: str, path: str, body: bytes, kind: str) -> Reply:
+        """Sends a request, and also returns a refusal. It is not repeated, since a refresh token may work only once."""
+        headers = self.headers | ({"Content-Type": kind} if kind else {})
+        return self._client.send(
+            method, self.url + path, body or None, headers=headers, bytes_max=INFO_BYTES_MAX
+        )
 
     def check_here(self) -> None:
         """Raises TemporaryError if the Hub is known to be unavailable."""

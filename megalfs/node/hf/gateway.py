@@ -51,6 +51,7 @@ from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, commit_of_branch, revision_of
 from megalfs.node.hf.data_sets import DataSetFiles
 from megalfs.node.hf.files import FileBlock, HubFiles
+from megalfs.node.hf.forwarding import FORWARDED_GETS, FORWARDED_POSTS, forward
 from megalfs.node.hf.lists import FileLists
 from megalfs.node.hf.llama_cpp import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
@@ -91,8 +92,7 @@ ADMITTED_S = 600.0  # before a token is shown to the Hub again
 _FORWARDED_HEADERS = frozenset(
     {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
 )
-_PATHS = ("/api/", "/v1/reconstructions/", "/v2/", "/oauth/")
-_LOGIN_PATHS = ("/oauth/device", "/oauth/token", "/oauth/revoke", "/api/credentials/revoke")
+_PATHS = ("/api/", "/v1/reconstructions/", "/v2/", "/oauth/", "/papers/")
 
 
 class HubGateway:
@@ -134,9 +134,13 @@ class HubGateway:
             web.get("/v1/reconstructions/{hash}", self._for_clients(self._xet.reconstruction)),
             web.get("/v2/reconstructions/{hash}", self._for_clients(_has_no_such_version)),
             web.get("/v2/{repo:.+?}/manifests/{tag}", self._for_clients(self._quantized)),
-            *(web.post(path, self._for_clients(self._login)) for path in _LOGIN_PATHS),
+            *(web.get(path, self._for_clients(self._forward)) for path in FORWARDED_GETS),
+            *(web.post(path, self._for_clients(self._forward)) for path in FORWARDED_POSTS),
             web.get("/api/{path:.+}", self._for_clients(self._api)),
-            web.post("/api/{path:.+}", self._for_clients(self._question)),
+            *(
+                web.route(method, "/api/{path:.+}", self._for_clients(self._question))
+                for method in ("POST", "PUT", "PATCH", "DELETE")
+            ),
             # The longest name is tried first, since a repository or its owner may be named `resolve`.
             web.get(
                 "/{repo:(?:(?:models|datasets|spaces|kernels)/)?[^/]+(?:/[^/]+)?}/resolve/{revision}/{path:(?s:.+)}",
@@ -320,23 +324,17 @@ class HubGateway:
         return _answer(request, self._url, reply)
 
     async def _question(self, request: web.Request) -> web.StreamResponse:
-        if "/paths-info/" not in request.path:
+        if request.method != "POST" or "/paths-info/" not in request.path:
             return _refusal(501, "megalfs only reads from the Hub: unset HF_ENDPOINT to write to it")
         path, body = request.rel_url.raw_path_qs, await request.read()
         kind = request.headers.get("Content-Type", "")
         return _answer(request, self._url, await in_daemon_thread(self._hub(request).post, path, body, kind))
 
-    async def _login(self, request: web.Request) -> web.StreamResponse:
-        """Passes on a request that begins, renews or ends a login. Nothing of it is stored."""
-        body, kind = await request.read(), request.headers.get("Content-Type", "")
+    async def _forward(self, request: web.Request) -> web.StreamResponse:
         try:
-            reply = await in_daemon_thread(self._hub(request).forward, request.path, body, kind)
+            return await forward(request, self._hub(request))
         except TemporaryError as error:
             return _refusal(BRIEFLY_AWAY, error.line)  # raising it would repeat the request
-        headers = _forwarded_headers(reply) | {"Cache-Control": "no-store"}
-        return web.Response(
-            status=reply.status, body=reply.body, headers=headers, content_type="application/json"
-        )
 
     async def _xet_token(self, request: web.Request) -> web.StreamResponse:
         return await self._xet.token(request, self._hub(request))

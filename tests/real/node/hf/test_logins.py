@@ -1,4 +1,4 @@
-"""Browser logins of the real `hf`, which expire."""
+"""Browser logins of the real `hf`, which expire; and other requests that a node passes on."""
 
 import re
 from pathlib import Path
@@ -98,3 +98,23 @@ def test_a_token_file_from_windows(tmp_path, encoding):
     (tmp_path / "token").write_bytes(f"{OWNER}\r\n".encode(encoding))
     (tmp_path / "stored_tokens").write_text("damaged")
     assert hf_token({"HF_HOME": str(tmp_path)}) == OWNER
+
+
+READS_A_BUCKET = f"""
+from huggingface_hub import HfApi, HfFileSystem
+api = HfApi()
+print(list(api.list_bucket_tree("{NAME}")), list(api.get_bucket_paths_info("{NAME}", ["{LARGE}"])))
+with HfFileSystem().open("buckets/{NAME}/{LARGE}") as file:
+    file.seek(700_003)
+    print(file.read(7))
+"""
+
+
+def test_a_private_bucket_reads_as_without_a_node(ann, hub, client):
+    hub.add(NAME, {"a b.txt": b"first", LARGE: WEIGHTS}).is_private = True
+    through = {"HF_ENDPOINT": f"http://{start(ann).address}"}
+    plain = client.ok("python", "-c", READS_A_BUCKET, HF_TOKEN=OWNER)
+    assert "vatepri" in plain
+    assert client.ok("python", "-c", READS_A_BUCKET, HF_TOKEN=OWNER, **through) == plain
+    assert "401" in client.run("python", "-c", READS_A_BUCKET, **through).out
+    assert "only reads" in client.run("hf", "buckets", "delete", NAME, "--yes", HF_TOKEN=OWNER, **through).out
