@@ -168,7 +168,19 @@ def choose_persona(home: Path, words: Sequence[str]) -> Persona | None:
                 if persona.key == key:
                     _check_git()
                     return persona
-    return Persona.at(home) or (Persona.at(Path(root)) if (root := _config(ROOT_KEY)) else None)
+    return Persona.at(home) or persona_of(Path())
+
+
+def persona_of(directory: Path) -> Persona | None:
+    """The persona of the repository around a directory. A submodule inherits that of its superproject."""
+    with suppress(StoreError, NotFoundError):  # there is no repository, or no git
+        found = git_as_user("-C", str(directory), "rev-parse", "--absolute-git-dir")
+        own = Path(os.fsdecode(found).removesuffix("\n"))
+        for git_dir in (own, *(above.parent for above in own.parents if above.name == "modules")):
+            with suppress(StoreError):  # the key is not set
+                root = git_as_user(f"--git-dir={git_dir}", "config", ROOT_KEY)
+                return Persona.at(Path(os.fsdecode(root).removesuffix("\n")))
+    return None
 
 
 def _check_git() -> None:
