@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command, add_group
@@ -25,7 +26,7 @@ def add_commands(commands: Commands) -> None:
 
 
 def as_persona(context: Context, argv: Sequence[str]) -> Context:
-    """The context of the persona that `--persona`, `--root`, a URL or the repository here chooses, if any."""
+    """The context of the persona that `--persona`, `--root`, a URL, a path or the repository here chooses, if any."""
     from megalfs.config import PERSONA_FILE
 
     args = context.args
@@ -42,13 +43,26 @@ def as_persona(context: Context, argv: Sequence[str]) -> Context:
     if args.persona is not None:
         persona: Persona | None = persona_named(home, args.persona)
     else:
-        persona = Persona.at(home) if args.root else choose_persona(home, argv)
+        persona = Persona.at(home) if args.root else choose_persona(home, argv, _named_paths(context))
     if persona is None:
         return context
     args.root, args.persona = persona.path, persona.name
     variable = {"MEGALFS_ROOT": str(persona.path)}
     os.environ.update(variable)  # noqa: TID251 - for git and its helpers, and for `net/socks.py`
     return type(context)(args, {**context.environ, **variable}, context.ui)
+
+
+def _named_paths(context: Context) -> list[Path]:
+    """The existing paths whose repository the command will use."""
+    args = context.args
+    match args.parser.prog.split()[1:]:
+        case ["pull"]:
+            named = args.targets
+        case ["repo", "add"]:
+            named = [args.directory or args.path]
+        case _:
+            named = []
+    return [Path(each) for each in named if each and os.path.exists(each)]  # noqa: PTH110 - never raises
 
 
 def _new(context: Context) -> int:

@@ -153,13 +153,14 @@ def persona_named(home: Path, name: str) -> Persona:
     return found
 
 
-def choose_persona(home: Path, words: Sequence[str]) -> Persona | None:
+def choose_persona(home: Path, words: Sequence[str], paths: Sequence[Path] = ()) -> Persona | None:
     """Chooses the persona that a URL among `words` names before its `@`.
 
-    Falls back to the root's own persona, and then to the current repository's.
+    Falls back to the root's own persona, then to that of `paths`, and then to the current repository's.
 
     Raises:
         NotFoundError: git is too old.
+        UsageError: `paths` belong to different identities.
     """
     for found in filter(None, map(_OWN_KEY.match, words)):
         with suppress(UsageError):
@@ -168,7 +169,16 @@ def choose_persona(home: Path, words: Sequence[str]) -> Persona | None:
                 if persona.key == key:
                     _check_git()
                     return persona
-    return Persona.at(home) or persona_of(Path())
+    if own := Persona.at(home):
+        return own
+    here = persona_of(Path())
+    directories = {path if path.is_dir() else path.parent for path in paths}
+    owners = {persona_of(each) or here for each in directories}
+    if len(owners) > 1:
+        raise UsageError(
+            "these paths belong to different identities", hint="type one command for each persona's clone"
+        )
+    return next(iter(owners), here)
 
 
 def persona_of(directory: Path) -> Persona | None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from helpers_p2p import P2pNode
+from processes import Done
 
 
 @pytest.fixture
@@ -40,3 +43,40 @@ def test_a_submodule_belongs_to_the_persona(ann: P2pNode, bob: P2pNode, ghost: s
     bob.git(*allow, "-C", "second", "submodule", "update", "--init")
     for tree in ("clone", "second"):
         assert bob.git("-C", f"{tree}/modules/lib", "config", "user.name").out == "ghost\n"
+
+
+def typed(user: P2pNode, *argv: str) -> Done:
+    """Runs a command without `--root`, which would choose the identity."""
+    done = subprocess.run(
+        ["megalfs", *argv],
+        cwd=user.directory,
+        env=user.git_environ,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    return Done(done.returncode, done.stdout, done.stderr)
+
+
+def test_a_clone_that_is_named_from_outside(ann: P2pNode, bob: P2pNode, ghost: str) -> None:
+    top, content = ann.repository(), b"large" * 1000
+    oid = hashlib.sha256(content).hexdigest()
+    stored = top / ".git" / "lfs" / "objects" / oid[:2] / oid[2:4] / oid
+    stored.parent.mkdir(parents=True)
+    stored.write_bytes(content)
+    (top / ".gitattributes").write_text("*.bin filter=lfs\n")
+    ann.commit(
+        top,
+        "large.bin",
+        f"version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize {len(content)}\n",
+    )
+    ann.share(top, "--reader", ghost)
+    bob.git("clone", "--no-tags", ann.url().replace("//", f"//{ghost}@"), "clone")
+    bob.repository("own")
+
+    pulled = typed(bob, "pull", "clone/large.bin", "--wait-peers", "2")
+    assert pulled.code == 0, pulled.err
+    assert "different identities" in typed(bob, "pull", "clone", "own").err
+    for directory, key in (("clone", ghost), ("own", bob.key)):
+        assert typed(bob, "repo", "add", directory, "--json").records[0]["creator"] == key
