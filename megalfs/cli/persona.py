@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command, add_group
-from megalfs.errors import NotFoundError
+from megalfs.errors import ConfigError, NotFoundError
 
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
@@ -46,6 +47,8 @@ def as_persona(context: Context, argv: Sequence[str]) -> Context:
         persona = Persona.at(home) if args.root else choose_persona(home, argv, _named_paths(context))
     if persona is None:
         return context
+    with suppress(ConfigError):  # commands that need the settings report it; `node stop` must work
+        persona.update_proxy()
     args.root, args.persona = persona.path, persona.name
     variable = {"MEGALFS_ROOT": str(persona.path)}
     os.environ.update(variable)  # noqa: TID251 - for git and its helpers, and for `net/socks.py`

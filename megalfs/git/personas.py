@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from megalfs.config import PERSONA_FILE
+from megalfs.config import PERSONA_FILE, load_with_sources
 from megalfs.core.node_key import NodeKey
 from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError, UsageError
 from megalfs.formats.hostport import HostPort
@@ -62,6 +62,22 @@ class Persona(Struct, frozen=True):
         """Makes a repository this persona's, whatever its remotes are."""
         value = str(self.gitconfig)
         run_git(git_dir, "config", "--local", "--replace-all", "--fixed-value", "include.path", value, value)
+        if socks.server() not in {None, self.update_proxy()}:  # from MEGALFS_SOCKS
+            for pair in socks.git_settings(socks.url()).items():
+                run_git(git_dir, "config", "--local", *pair)
+
+    def update_proxy(self) -> HostPort | None:
+        """Gives git the SOCKS server of `persona.toml`, and returns it. A proxy is never removed."""
+        server = load_with_sources(
+            flags={}, environ={}, files=[self.path / PERSONA_FILE], warn=lambda _: None
+        )[0].socks
+        if server and not _config("--file", str(self.gitconfig), "http.proxy").endswith(str(server)):
+            settings = socks.git_settings(socks.proxy_url(server, socks.user_of(self.path)))
+            for pair in reversed(
+                settings.items()
+            ):  # http.proxy last, so that an interrupted update is repeated
+                git_as_user("config", "--file", str(self.gitconfig), *pair)
+        return server
 
     def check_commits(self, git_dir: Path, tips: Iterable[str], public: Iterable[str] = ()) -> None:
         """Raises PolicyError if new commits or tags have another name, or a time zone other than +0000.

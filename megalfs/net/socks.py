@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from megalfs.config import load, root_path
@@ -108,8 +109,16 @@ def url(scheme: str = "socks5h") -> str:
     if address is None:
         return ""
     with suppress(OSError, NotFoundError):
-        user = (root_path(_ENVIRON) / USER_FILE).read_text(encoding="ascii", errors="ignore").strip()
-    return proxy_url(address, user if user.isalnum() else "", scheme)
+        user = user_of(root_path(_ENVIRON))
+    return proxy_url(address, user, scheme)
+
+
+def user_of(root: Path) -> str:
+    """A root's user name at the server; empty if it has none."""
+    with suppress(OSError):
+        user = (root / USER_FILE).read_text(encoding="ascii", errors="ignore").strip()
+        return user if user.isalnum() else ""
+    return ""
 
 
 def git_settings(proxy: str) -> dict[str, str]:

@@ -80,3 +80,22 @@ def test_a_clone_that_is_named_from_outside(ann: P2pNode, bob: P2pNode, ghost: s
     assert "different identities" in typed(bob, "pull", "clone", "own").err
     for directory, key in (("clone", ghost), ("own", bob.key)):
         assert typed(bob, "repo", "add", directory, "--json").records[0]["creator"] == key
+
+
+def test_git_follows_a_later_socks_setting(ann: P2pNode, bob: P2pNode, ghost: str) -> None:
+    """Ann is on loopback, so the servers are never dialled."""
+
+    def proxy(clone: str) -> str:
+        return bob.git("-C", clone, "config", "http.proxy", ok=False).out.strip().rpartition("@")[2]
+
+    ann.share(ann.repository())
+    url, settings = ann.url().replace("//", f"//{ghost}@"), bob.megalfs.root / "personas/ghost/persona.toml"
+    bob.git("clone", url, "old")
+    bob.git("clone", url, "variable", MEGALFS_SOCKS="127.0.0.1:9250")
+    settings.write_text('socks = "127.0.0.1:9050"\n')
+    bob.git("clone", url, "new")
+    assert proxy("old") == proxy("new") == "127.0.0.1:9050"
+    settings.write_text('socks = "127.0.0.1:9150"\n')
+    bob.megalfs.ok("--persona", "ghost", "auth", "show")
+    assert proxy("old") == proxy("new") == "127.0.0.1:9150"
+    assert proxy("variable") == "127.0.0.1:9250"
