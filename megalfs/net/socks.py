@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megalfs.config import load, root_path
+from megalfs.config import PERSONA_FILE, load, root_path
 from megalfs.core.places import is_loopback
 from megalfs.errors import ConfigError, NotFoundError, PolicyError
 from megalfs.formats.hostport import HostPort
@@ -91,7 +91,10 @@ def listen_at(address: HostPort) -> HostPort:
 
 
 def host_name() -> str:
-    """This machine's name as other nodes may learn it."""
+    """This machine's name as other nodes may learn it. It often contains the user's name, so a persona hides it."""
+    with suppress(OSError, NotFoundError):
+        if (root_path(_ENVIRON) / PERSONA_FILE).exists():
+            return "anonymous"
     return "anonymous" if server() else socket.gethostname()
 
 
