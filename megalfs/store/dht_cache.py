@@ -30,7 +30,11 @@ class _Content(Struct):
 class DhtCache:
     """The file `dht.json` in a host's directory."""
 
-    def __init__(self, directory: Path, start: Sequence[HostPort]) -> None:
+    def __init__(self, directory: Path, start: Sequence[HostPort], own: bytes = b"") -> None:
+        """
+        Args:
+            own: the target of this node's card.
+        """
         self._path = directory / FILE_NAME
         self._content = _Content()
         self._written = b""
@@ -38,6 +42,10 @@ class DhtCache:
             self._content = msgspec.json.decode(self._path.read_bytes(), type=_Content)
         if not set(self._content.start) <= set(start):  # the user may have left that DHT for a private one
             self._content.nodes = []
+            # Cards are renewed from here, which would carry those of a private DHT into the public one.
+            self._content.cards = {
+                name: items for name, items in self._content.cards.items() if name == own.hex()
+            }
         self._content.start = list(start)
 
     @property

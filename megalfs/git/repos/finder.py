@@ -65,7 +65,7 @@ class Finder:
         """
         settings, bound = node.settings, p2p.options.addr
         self.is_on = bool(settings.dht) and socks.server() is None
-        self.cache = DhtCache(repos.directory.parent, settings.dht)
+        self.cache = DhtCache(repos.directory.parent, settings.dht, p2p.key.sha1)
         host = bound.host if bound and not (bound.is_ipv6 or is_loopback(bound.host)) else ""
         self.dht = DhtClient(settings.dht, self.cache.nodes, host=host)
         self.registry: NameResolver | None = None

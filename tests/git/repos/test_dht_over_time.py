@@ -101,10 +101,12 @@ def dht(monkeypatch: pytest.MonkeyPatch) -> MemoryDht:
     return MemoryDht()
 
 
-def start_publisher(key: SigningKey, client: DhtClient, directory: Path) -> DhtPublisher:
-    directory.mkdir()
+def start_publisher(
+    key: SigningKey, client: DhtClient, directory: Path, start: HostPort = START
+) -> DhtPublisher:
+    directory.mkdir(exist_ok=True)
     node = Mock(key=key, now=now, link_port=9000, reached=Mock(relays=(), settle=AsyncMock()))
-    node.settings = SimpleNamespace(dht=[START], allow_keys=(), email="", sync_interval_s=30)
+    node.settings = SimpleNamespace(dht=[start], allow_keys=(), email="", sync_interval_s=30)
     p2p = Mock(key=key.public, options=SimpleNamespace(addr=None, alias=""), own_addresses=list)
     repos = Mock(directory=directory / "repos")
     finder = Finder(node, p2p, Mock(), repos)
@@ -148,6 +150,25 @@ def test_a_copy_keeps_the_card_of_an_absent_owner_readable(dht: MemoryDht, tmp_p
         await bob.close()
         await asyncio.sleep(ITEM_LIFE_S + 1)
         assert not await cards()
+
+    run(scene())
+
+
+def test_a_card_is_not_carried_to_another_dht(dht: MemoryDht, tmp_path: Path) -> None:
+    async def scene() -> None:
+        public = MemoryDht()
+        for key, name, place, start in (
+            (ANN, "ann", dht, START),
+            (BOB, "bob", dht, START),
+            (BOB, "bob", public, OTHER),
+        ):
+            publisher = start_publisher(key, place.client(), tmp_path / name, start)
+            await asyncio.sleep(60)
+            await publisher.close()
+        assert not (await public.client().get(ANN.public.sha1)).items
+        ann = start_publisher(ANN, public.client(), tmp_path / "ann", OTHER)
+        assert ann._finder.card_of(ANN.public), "the owner needs its own card to withdraw it"
+        await ann.close()
 
     run(scene())
 
