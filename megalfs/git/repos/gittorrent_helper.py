@@ -145,8 +145,8 @@ class ServerRemote:
     def list_refs(self, *, for_push: bool) -> list[str]:
         """Answers git's `list` with the server's refs."""
         self._listing = self._git("ls-remote", "--refs" if for_push else "--symref", "--", self._url.text)
-        if self._name and not _config(f"remote.{self._name}.lfsurl"):
-            _config(f"remote.{self._name}.lfsurl", self._url.lfs_url)  # git-lfs would derive a wrong one
+        if self._name:
+            self._set_lfs_url()
         with suppress(MegalfsError), self._node() as node:
             ask(node, {"service": MIRROR_USED, "url": str(self._url)})
         refs: dict[str, str] = {}
@@ -155,6 +155,17 @@ class ServerRemote:
         kinds = {object_format(value) for value in refs.values() if not value.startswith("@")}
         head = [f":object-format {kind}" for kind in kinds if self._is_on("object-format")]
         return head + [f"{value} {ref}" for ref, value in refs.items()]
+
+    def _set_lfs_url(self) -> None:
+        """git-lfs would derive a wrong URL. Ours follows `git remote set-url`; one that the user set stays."""
+        key, note = (f"remote.{self._name}.{each}" for each in ("lfsurl", "megalfs-lfsurl"))
+        current, ours, wanted = _config(key), _config(note), self._url.lfs_url
+        if current == ours == wanted or current not in {"", ours, wanted}:
+            return
+        fetched = os.fsdecode(git_as_user("ls-remote", "--get-url", "--", self._name)).rstrip("\n")
+        if not current or fetched.removeprefix(PREFIX) == self._text:  # otherwise this is a pushurl
+            _config(key, wanted)
+            _config(note, wanted)
 
     @property
     def _listed(self) -> list[tuple[str, str]]:
