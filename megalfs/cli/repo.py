@@ -521,6 +521,10 @@ def _clone(context: Context) -> int:
             raise UsageError(f"{str(output)!r} exists", hint="name another directory after the repository")
         _fetch_newest(context, repos, repo.id, lfs=context.args.lfs)
         seq = clone_repository(repos, repo.id, output.absolute())
+    if context.args.persona:
+        from megalfs.git.personas import Persona
+
+        Persona(context.root_path).bind(output.absolute() / ".git")
     if context.ui.is_json:
         context.ui.record({"repo": str(repo.id), "path": str(output.absolute()), "seq": seq})
     else:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from helpers_p2p import P2pNode
-from processes import Done
+from processes import Done, wait_until
 
 
 @pytest.fixture
@@ -99,3 +99,10 @@ def test_git_follows_a_later_socks_setting(ann: P2pNode, bob: P2pNode, ghost: st
     bob.megalfs.ok("--persona", "ghost", "auth", "show")
     assert proxy("old") == proxy("new") == "127.0.0.1:9150"
     assert proxy("variable") == "127.0.0.1:9250"
+
+
+def test_repo_clone_makes_a_clone_of_the_persona(ann: P2pNode, bob: P2pNode, ghost: str) -> None:
+    ann.share(ann.repository())
+    bob.megalfs.serve("--persona", "ghost", "node", "start", "--bootstrap-node", ann.bootstrap)
+    wait_until(lambda: not bob.megalfs.run("--persona", "ghost", "repo", "clone", "tiny").code, "the clone")
+    assert bob.git("-C", "tiny", "config", "user.name").out == "ghost\n"
