@@ -292,7 +292,10 @@ class WorkTreePull(Struct, frozen=True):
         objects, targets, arrived = Objects(store), set(self.targets), []
         for file in self.files:
             path, oid = file.path, file.pointer.oid
-            if str(path) not in targets and pointer_at(path) == file.pointer:
+            if str(path) in targets:
+                if store.oid_at(path) is None and pointer_at(path) != file.pointer:
+                    take_up(store, path, oid)  # a pull of small files only warns if it cannot record them
+            elif pointer_at(path) == file.pointer:
                 with suppress(NotFoundError, ChangedError), store.open(oid) as opened:
                     stamp = link_file(
                         opened.path,

@@ -249,3 +249,31 @@ def test_a_pull_keeps_the_flags_of_index_entries(new_person: NewPerson) -> None:
     before = bob.git("ls-files", "-v", cwd=clone)
     bob.ok("pull", ".", cwd=clone)
     assert bob.git("ls-files", "-v", cwd=clone) == before
+
+
+# The root has no room for the first records of small files.
+FULL_ROOT = """
+import os, sys
+from megalfs.cli.main import main
+from megalfs.errors import SpaceError
+from megalfs.store.record_log import RecordLog
+append, failures = RecordLog.append, iter(range({}))
+def fail(*arguments):
+    for _ in failures:
+        raise SpaceError("no space left on device")
+    return append(*arguments)
+RecordLog.append = fail
+sys.exit(main(["pull", "data"], os.environ))
+"""
+
+
+@pytest.mark.parametrize(("failures", "code"), [(1, 0), (100, 6)])
+def test_a_full_root_leaves_no_pointer_unreported(new_person: NewPerson, failures: int, code: int) -> None:
+    _, bob, clone = pushed(new_person)
+    shutil.copy(clone / "data/b.bin", twin := clone / "data/twin.bin")
+    argv = [sys.executable, "-c", FULL_ROOT.format(failures)]
+    assert subprocess.run(argv, cwd=clone, env=bob.environ, check=False).returncode == code
+    if code:
+        bob.ok("pull", "data", cwd=clone)
+    assert twin.read_bytes() == FILES["data/b.bin"]
+    assert objects_in(clone / ".git") == {oid_of(FILES["data/b.bin"]), oid_of(FILES["data/run.bin"])}
