@@ -255,6 +255,10 @@ def _mapped(shown: str) -> Iterator[None]:
         raise TemporaryError(f"{shown}: {error}") from error
     except exceptions.IncompleteReadError as error:
         raise TemporaryError(f"{shown}: {error}") from error
+    except KeyError as error:  # boto3 takes a login or maintenance page with status 200 for an answer
+        raise TemporaryError(
+            f"{shown}: the answer lacks {error}", hint="check the S3 endpoint, and any proxy in front of it"
+        ) from error
     except (exceptions.BotoCoreError, ValueError, RuntimeError) as error:
         # These errors come from the settings, files or programs that supply the keys and the endpoint.
         raise NotAuthorisedError(f"{shown}: {error}", hint=_REFUSED_HINT) from error
@@ -278,6 +282,6 @@ def _refusal(shown: str, answer: Mapping[str, Any]) -> MegalfsError:
     if status in {301, 307}:
         region = answer["ResponseMetadata"]["HTTPHeaders"].get("x-amz-bucket-region", "another region")
         return OriginRefusedError(f"{shown} is in {region}", hint="AWS_REGION names the region of a bucket")
-    if status in {408, 429} or status >= 500:
+    if status in {408, 429} or status >= 500 or code == "RequestTimeout":  # that code has status 400
         return TemporaryError(f"{shown}: {reason}")
     return OriginRefusedError(f"{shown}: {reason} ({status})")

@@ -21,7 +21,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 import pytest
 from adversaries import oid_of
 
-from megalfs.errors import NotAuthorisedError, NotFoundError, OriginRefusedError
+from megalfs.errors import NotAuthorisedError, NotFoundError, OriginRefusedError, TemporaryError
 from megalfs.net.s3 import Bucket
 from megalfs.net.signed_urls import signed
 from megalfs.net.webseed import Origin
@@ -336,3 +336,19 @@ if not os.fork():
 assert os.wait()[1] == 0
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+
+
+@pytest.mark.usefixtures("keys")
+def test_a_request_that_s3_has_timed_out_is_temporary(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("megalfs.net.aws.TRIES_MAX", 1)
+    monkeypatch.setattr(_Requests, "is_welcome", lambda request: request.refuse(400, "RequestTimeout"))
+    with pytest.raises(TemporaryError):
+        Bucket(URL).put(OID, len(DATA), Path(__file__), b"a manifest", reached=lambda _: None)
+
+
+@pytest.mark.usefixtures("keys")
+def test_a_page_in_place_of_s3_is_temporary(monkeypatch: pytest.MonkeyPatch) -> None:
+    page = b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nConnection: close\r\n\r\n"
+    monkeypatch.setattr(_Requests, "do_HEAD", lambda request: request.wfile.write(page))
+    with pytest.raises(TemporaryError, match="ContentLength"):
+        Bucket(URL).find(OID, len(DATA))
