@@ -265,6 +265,8 @@ class HttpConnection:
         self._pid = os.getpid()
         self._cutting = threading.Lock()  # a late `cut` must not hit the socket's next user
         self._response: http.client.HTTPResponse | None = None  # the last one, if its socket may be shared
+        # `http.client` forgets both if the server will close the connection.
+        self._detached: tuple[socket.socket, http.client.HTTPResponse] | None = None
         host, port = parts.hostname, parts.port
         if private is not None:
             self.http: http.client.HTTPConnection = _NodeConnection(
@@ -322,7 +324,7 @@ class HttpConnection:
     def _leave_to_parent(self) -> None:
         """Drops a socket that was inherited by a fork. Two processes would read parts of each other's answers."""
         if self._pid != os.getpid():
-            self._pid, self._response = os.getpid(), None
+            self._pid, self._response, self._detached = os.getpid(), None, None
             self.http.close()
 
     def skip_body(self) -> None:
@@ -343,7 +345,9 @@ class HttpConnection:
     ) -> http.client.HTTPResponse:
         self._connect()
         self.http.request(method, target, body=body, headers=headers)
-        return self.http.getresponse()
+        sock, response = self.http.sock, self.http.getresponse()
+        self._detached = (sock, response) if response.will_close else None
+        return response
 
     def open(self) -> None:
         """Connects ahead of `request`, if necessary. Raises TemporaryError."""
@@ -371,7 +375,10 @@ class HttpConnection:
         """Aborts the connection, which wakes any thread that is blocked on it. An idle socket stays open."""
         with self._cutting, contextlib.suppress(OSError):
             self._is_cut = True
-            if (sock := self.http.sock) is not None and not self._is_idle:
+            sock, detached = self.http.sock, self._detached
+            if sock is None and detached is not None:
+                sock = detached[0]
+            if sock is not None and not self._is_idle:
                 sock.shutdown(socket.SHUT_RDWR)
 
     @property
@@ -385,7 +392,10 @@ class HttpConnection:
             sock, self._response = self.http.sock if self._is_idle else None, None
             if sock is not None:
                 self.http.sock = None
+            detached, self._detached = self._detached, None
         self.http.close()
+        if detached is not None:
+            detached[1].close()
         if sock is not None:
             idle.put(self._way, sock)
 
