@@ -142,10 +142,8 @@ class Keeper:
         self._notes = KeepRecords.read(node.store.root)
         is_new_dir = self._notes.keep_dir not in {"", self._directory}
         self._notes.set_keep_dir(node.store, self._directory)
-        # The earlier versions that wait for their first check in a new `keep_dir`. No fetch would repair them.
-        self._moved = {
-            each.path for each in self._notes.versions if is_new_dir and each.left_at and each.is_whole
-        }
+        # The earlier versions that wait for their first check. They may have been moved, and no fetch would hash them.
+        self._unchecked = {each.path for each in self._notes.versions if each.left_at and each.is_whole}
         self._former = by_location(self._notes.versions).keys() - by_location(self._all_subscriptions())
         self._troubles = Troubles(node.now)
         self._follower = Follower(node, hub, self._troubles, changed=self._wake_up)
@@ -501,9 +499,9 @@ class Keeper:
     async def _check_files(self) -> None:
         """Checks complete versions periodically. If one has lost files, only those are fetched again."""
         while True:
-            self._moved &= {each.path for each in self._notes.versions}
+            self._unchecked &= {each.path for each in self._notes.versions}
             # The hashing after a move must not delay the next check.
-            began, share = self._node.now(), 0 if self._moved else CHECK_SHARE
+            began, share = self._node.now(), 0 if self._unchecked else CHECK_SHARE
             try:
                 self._disk = await asyncio.to_thread(disk_of, Path(self._directory))
             except MegalfsError:
@@ -536,7 +534,7 @@ class Keeper:
 
     def _note_damage(self, version: Version) -> None:
         log.warning("%s lost files; they are fetched again", version.path)
-        self._moved.discard(version.path)
+        self._unchecked.discard(version.path)
         self._note(version, is_whole=False, is_damaged=version.left_at is None)
         self._wake.set()
 
@@ -544,14 +542,14 @@ class Keeper:
         """False if the check itself fails. Programs would otherwise lose the path of a model that is intact."""
         try:
             is_intact = await asyncio.to_thread(is_whole, self._node.store, version)
-            if not is_intact and version.path in self._moved:
+            if not is_intact and version.path in self._unchecked:
                 stop = StopSignal()
                 is_intact = await stop.run(hash_again, self._node.store, version, stop.go_on)
         except MegalfsError as error:
             self._troubles.say(f"{version.name} is not checked: {error.line}", topic=("check", version.path))
             return False
         self._troubles.end(("check", version.path))
-        self._moved.discard(version.path)
+        self._unchecked.discard(version.path)
         return not is_intact
 
     async def _write(self) -> None:
@@ -583,9 +581,7 @@ class Keeper:
         links = await asyncio.to_thread(without_rivals, self._plan(now).links)
         changed, blocked = await asyncio.to_thread(watched, partial(changed_links, links))
         targets = set(filter(None, map(links.get, changed)))
-        if gone := await asyncio.to_thread(
-            lambda: [each for each in targets if each.path in self._moved or is_gone(each.path)]
-        ):
+        if gone := await asyncio.to_thread(lambda: [each for each in targets if self._is_unusable(each)]):
             for version in gone:
                 self._note_damage(version)
             await self._lead(now)
@@ -608,6 +604,13 @@ class Keeper:
         self._blocked, self._linked = blocked, linked | {location: changed[location] for location in failed}
         if changed:
             await self._try_write()
+
+    def _is_unusable(self, version: Version) -> bool:
+        """Whether a version needs a fetch before a name may link to it. Blocks."""
+        if version.path in self._unchecked:
+            with contextlib.suppress(MegalfsError):
+                return not is_whole(self._node.store, version)
+        return is_gone(version.path)
 
     async def _switch(
         self, links: Mapping[Location, Version | None], changed: Mapping[Location, str]

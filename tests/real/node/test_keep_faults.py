@@ -551,3 +551,16 @@ async def test_a_failed_hook_stays_with_its_channel_when_the_main_name_is_added(
         await site.passes()
         await until(lambda: site.kept.hook != "running")
         assert (site.kept.name, site.kept.hook) == ("m@canary", "failed")
+
+
+@with_site
+async def test_earlier_versions_survive_a_move_that_leaves_a_symlink(site, disk):
+    async with site.gpu(keep_versions=2):
+        for text in ("one", "two"):
+            await site.release(text)
+    Path("kept").symlink_to(shutil.move("kept", disk / "new"))
+    async with site.gpu(keep_versions=2, peers=()):
+        for version in list(site.keeper._notes.versions):
+            await site.keeper._check_version(version)
+        await until(lambda: all(each.is_whole for each in site.keeper._notes.versions))
+        assert {each.read_text() for each in disk.glob("new/.versions/m/*/x")} == {"one", "two"}
