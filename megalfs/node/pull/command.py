@@ -36,6 +36,7 @@ from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
 from megalfs.node.pull.job import Job, Jobs, is_small, sum_snapshots
 from megalfs.node.pull.lock import PullLock
+from megalfs.node.pull.lost_origins import LostOrigins, without_origins
 from megalfs.node.pull.name_lookup import Names, resolve
 from megalfs.node.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
 from megalfs.node.pull.small import SmallJobs
@@ -90,6 +91,7 @@ class PullSet:
         self._notes: list[str] = []
         self._latest: PullRequest | None = None
         self._has_waited_in_vain = False  # for a source of some file
+        self._lost = LostOrigins()
 
     # --- running -----------------------------------------------------------------------------------------
 
@@ -409,7 +411,9 @@ class PullSet:
             firsts: dict[Oid, Job] = {}
             twins = [job for job in left if firsts.setdefault(job.wanted.oid, job) is not job]
             downloads = [job for job in firsts.values() if self._is_short_download(job)]
-            await self._small.download(self._shuffled(downloads), self._run, at_once=SHORT_PULLS_AT_ONCE)
+            await self._small.download(
+                self._shuffled(downloads), self._run, self._lost, at_once=SHORT_PULLS_AT_ONCE
+            )
             await run_all(self._run(job) for job in firsts.values() if not job.is_settled)
             left = await self._small.copy(twins)
         except MegalfsError as error:  # a local failure of the index or the disk
@@ -423,23 +427,34 @@ class PullSet:
         joinable, oid = joinable_pulls(self._node), job.wanted.oid
         # Jobs for the same blob run in turn, so the second finds it on this disk. A queued job delays no client.
         async with slots, self._node.swarms.turn(oid):
+            request = lost = None
             try:
                 if job.pull is None:
                     if await self._stop.run(self._disk.settle, job):
                         return
-                    job.pull = joinable[oid] = Pull(
-                        self._node, self._request_of(job), named=partial(self._protect, job)
-                    )
+                    request = self._request_of(job)
+                    if (lost := self._lost.cause(request)) is not None:
+                        request = without_origins(request)
+                    job.pull = joinable[oid] = Pull(self._node, request, named=partial(self._protect, job))
                     self._jobs.watch(job)
                 await job.pull.run()
                 job.done(await look_at(os.path.getsize, job.target), job.pull.tally())
+                if request is not None and job.pull.tally().bytes_origin:
+                    self._lost.delivered(request)
                 self._notes += job.pull.notes
                 job.pull = None  # it holds some 20 kB, and a directory may have 100,000 files
                 if job.on_downloaded is not None:
                     await self._stop.run(job.on_downloaded)
             except MegalfsError as error:
+                lacks_source = isinstance(error, NotFoundError | TemporaryError)
                 job.error = error
-                self._has_waited_in_vain |= isinstance(error, NotFoundError | TemporaryError)
+                self._has_waited_in_vain |= lacks_source
+                if lost is not None and lacks_source:
+                    job.error = TemporaryError(
+                        f"its origin has failed for other files: {lost}", hint=lost.hint
+                    )
+                elif request is not None:
+                    self._lost.failed(request, error)
             finally:
                 joinable.pop(oid, None)
 

@@ -23,6 +23,7 @@ from megalfs.net.tasks import run_all, to_the_end, wait_at_most
 from megalfs.node.pull.bulk import CONNECTIONS_MAX, BulkPull, BulkTarget, record_or_warn
 from megalfs.node.pull.in_memory import FILES_MIN, MemoryPull, WriteQueue
 from megalfs.node.pull.local_group import LocalGroup
+from megalfs.node.pull.lost_origins import LostOrigins
 from megalfs.node.pull.offers import Offers
 from megalfs.node.threads import look_at
 from megalfs.store.batches import batches
@@ -91,7 +92,12 @@ class SmallJobs:
         return left
 
     async def download(
-        self, jobs: Sequence[Job], run_alone: Callable[[Job], Awaitable[None]], *, at_once: int
+        self,
+        jobs: Sequence[Job],
+        run_alone: Callable[[Job], Awaitable[None]],
+        lost: LostOrigins,
+        *,
+        at_once: int,
     ) -> None:
         """Finishes most jobs of a data set. Each has its own URL, and its blob is not on this disk.
 
@@ -113,9 +119,11 @@ class SmallJobs:
                 job = waiting.popleft()
                 if await look_at(os.path.lexists, job.target):  # an old version, or the file of another pull
                     continue
-                if (fetched := await pull.fetch(self._request_of(job))) is None:
+                if (fetched := await pull.fetch(request := self._request_of(job))) is None:
                     await run_alone(job)
                 else:
+                    if fetched.is_origin:
+                        lost.delivered(request)
                     queue.put((job, fetched), len(fetched.content))
 
         queue = WriteQueue(write)

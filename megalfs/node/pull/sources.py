@@ -119,8 +119,9 @@ class BlobSources:
 
     @property
     def may_have_blob(self) -> bool:
-        """Whether there is an origin, an offer, or a source that has yet to answer."""
-        return bool(self.origins or self.offers.offers() or self.is_asking)
+        """Whether there is an origin, an offer, a peer that is hashing it, or a source that has yet to answer."""
+        is_hashed = PeerAnswer.NOT_YET in self.offers.answers().values()
+        return bool(self.origins or self.offers.offers() or self.is_asking or is_hashed)
 
     def plain(self) -> list[PlainSource]:
         """The sources that may send the blob over HTTP, origins first."""
