@@ -50,7 +50,10 @@ class Workspace:
         self.ui = context.ui
         self._context = context
         named: str | None = getattr(context.args, "repo", None)
+        if self.tree is not None and not (named and context.args.root):
+            self._check_own_key(self.tree.origin)
         if named:
+            self._check_own_key(named)
             self.repo: Repo = find_repository(repos, named)
         elif self.tree is not None:
             self.repo = origin_of(repos, self.tree)
@@ -59,6 +62,19 @@ class Workspace:
         self.notes: RepoNotes = repos.notes(self.repo)
         is_kept = not self.repo.is_external or self.repo.is_followed
         self._is_new = repos.discuss(self.repo.id) and not is_kept
+
+    def _check_own_key(self, url: str) -> None:
+        """Refuses a URL that is meant for another identity. Even a list makes this root's node call the owner."""
+        if "@" not in url:
+            return
+        from megalfs.git.personas import own_key_in
+
+        key, root = own_key_in(url), self._context.root(create=True)
+        if key is not None and key != root.public_key():
+            raise NotFoundError(
+                f"the key {key.peer_id} in the repository's URL does not belong to the root {str(root.path)!r}",
+                hint="add --persona NAME (megalfs persona list), or remove that key from the URL",
+            )
 
     @classmethod
     def opened(cls, context: Context) -> closing[Workspace]:

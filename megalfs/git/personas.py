@@ -169,6 +169,14 @@ def persona_named(home: Path, name: str) -> Persona:
     return found
 
 
+def own_key_in(url: str) -> NodeKey | None:
+    """The key that a URL names before its `@`, if any."""
+    if found := _OWN_KEY.match(url):
+        with suppress(UsageError):
+            return NodeKey.parse(found[1])
+    return None
+
+
 def choose_persona(home: Path, words: Sequence[str], paths: Sequence[Path] = ()) -> Persona | None:
     """Chooses the persona that a URL among `words` names before its `@`.
 
@@ -178,13 +186,11 @@ def choose_persona(home: Path, words: Sequence[str], paths: Sequence[Path] = ())
         NotFoundError: git is too old.
         UsageError: `paths` belong to different identities.
     """
-    for found in filter(None, map(_OWN_KEY.match, words)):
-        with suppress(UsageError):
-            key = NodeKey.parse(found[1])
-            for persona in all_personas(home):
-                if persona.key == key:
-                    _check_git()
-                    return persona
+    for key in filter(None, map(own_key_in, words)):
+        for persona in all_personas(home):
+            if persona.key == key:
+                _check_git()
+                return persona
     if own := Persona.at(home):
         return own
     here = persona_of(Path())

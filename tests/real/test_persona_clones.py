@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -45,11 +46,11 @@ def test_a_submodule_belongs_to_the_persona(ann: P2pNode, bob: P2pNode, ghost: s
         assert bob.git("-C", f"{tree}/modules/lib", "config", "user.name").out == "ghost\n"
 
 
-def typed(user: P2pNode, *argv: str) -> Done:
+def typed(user: P2pNode, *argv: str, cwd: str = "") -> Done:
     """Runs a command without `--root`, which would choose the identity."""
     done = subprocess.run(
         ["megalfs", *argv],
-        cwd=user.directory,
+        cwd=user.directory / cwd,
         env=user.git_environ,
         capture_output=True,
         text=True,
@@ -106,3 +107,19 @@ def test_repo_clone_makes_a_clone_of_the_persona(ann: P2pNode, bob: P2pNode, gho
     bob.megalfs.serve("--persona", "ghost", "node", "start", "--bootstrap-node", ann.bootstrap)
     wait_until(lambda: not bob.megalfs.run("--persona", "ghost", "repo", "clone", "tiny").code, "the clone")
     assert bob.git("-C", "tiny", "config", "user.name").out == "ghost\n"
+
+
+def test_no_issue_is_signed_with_another_key_than_the_origins(ann: P2pNode, bob: P2pNode, ghost: str) -> None:
+    def new(*argv: str) -> Done:
+        return typed(bob, "issue", "new", "-m", "bug", *argv, cwd="clone")
+
+    ann.share(ann.repository())
+    bob.git("clone", ann.url().replace("//", f"//{bob.key}@"), "clone")
+    assert new().code == 0
+    url = ann.url().replace("p2p://", f"megalfs://{ghost}@")
+    bob.git("-C", "clone", "remote", "set-url", "origin", url)
+    assert "does not belong" in new().err
+    assert new("--persona", "ghost").code == 0
+    shutil.rmtree(bob.megalfs.root / "personas")
+    assert new().code == new("--repo", "tiny").code == 3
+    assert "does not belong" in typed(bob, "issue", "--repo", url).err
