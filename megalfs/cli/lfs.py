@@ -261,7 +261,8 @@ def _node(context: Context) -> int:
                 settings=settings,
                 paths=[],
                 listen=HostPort(host, port),
-                ports=range(port, port + 1) if port else PULL_PORTS,
+                # A persona leaves the usual ports to the user's own node.
+                ports=range(port, port + 1) if port or context.args.persona else PULL_PORTS,
                 on_ready=lambda info: context.ui.note(f"serving on {info.host}:{info.port} as {info.key}"),
                 stop=stop,
                 services=[*git_services(), ends_alone(stop, context.args.idle)],

@@ -146,10 +146,14 @@ def _pull(context: Context) -> int:
 def _options(context: Context, settings: Settings) -> PullOptions:
     from megalfs.core.excerpt import Share
     from megalfs.core.sources import Sources
+    from megalfs.formats.hostport import HostPort
     from megalfs.node.pull.hf_target import HfAccess
     from megalfs.node.pull.request import PullOptions
 
     args = context.args
+    listen = args.listen
+    if listen is None and args.persona and settings.listen:  # the usual ports are for the user's own node
+        listen = HostPort(settings.listen.host, 0)
     return PullOptions(
         dest=None if args.output is None else Path(args.output),
         is_dest_directory=bool(args.output) and args.output.endswith(os.sep),
@@ -163,7 +167,7 @@ def _options(context: Context, settings: Settings) -> PullOptions:
         wait_peers_s=WAIT_PEERS_S if args.wait_peers is None else args.wait_peers,
         wait_lost_s=WAIT_LOST_S if args.wait_peers is None else args.wait_peers,
         linger_s=args.linger,
-        listen=args.listen,
+        listen=listen,
         proxies=context.proxies(),
         share=Share(args.layers, args.experts),
         hf=HfAccess.of(

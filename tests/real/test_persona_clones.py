@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ from pathlib import Path
 import pytest
 from helpers_p2p import P2pNode
 from processes import Done, wait_until
+
+from megalfs.node.api import PULL_PORTS
 
 
 @pytest.fixture
@@ -123,3 +126,20 @@ def test_no_issue_is_signed_with_another_key_than_the_origins(ann: P2pNode, bob:
     shutil.rmtree(bob.megalfs.root / "personas")
     assert new().code == new("--repo", "tiny").code == 3
     assert "does not belong" in typed(bob, "issue", "--repo", url).err
+
+
+@pytest.mark.parametrize("command", ["lfs node", "pull"])
+def test_a_persona_leaves_the_usual_ports_free(ann: P2pNode, bob: P2pNode, ghost: str, command: str) -> None:
+    def ports() -> list[int]:
+        texts = [path.read_text() for path in root.rglob("[!.]*.json")]
+        return [json.loads(text)["http_port"] for text in texts if "http_port" in text]
+
+    root = bob.megalfs.root / "personas/ghost"
+    (root / "persona.toml").write_text('discover = false\nlisten = "127.0.0.1:0"\n')
+    argv = command.split()
+    if command == "pull":
+        (ann.directory / "file").write_text("text")
+        argv += [str(ann.megalfs.ok("publish", "file", "--json").records[0]["link"]), "--linger", "60"]
+    bob.megalfs.start("--persona", "ghost", *argv)
+    wait_until(ports, "it listens")
+    assert ports()[0] not in PULL_PORTS
