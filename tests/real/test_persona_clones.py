@@ -143,3 +143,15 @@ def test_a_persona_leaves_the_usual_ports_free(ann: P2pNode, bob: P2pNode, ghost
     bob.megalfs.start("--persona", "ghost", *argv)
     wait_until(ports, "it listens")
     assert ports()[0] not in PULL_PORTS
+
+
+@pytest.mark.parametrize("option", ["--reference", "--bundle-uri"])
+def test_a_clone_that_begins_with_objects(ann: P2pNode, bob: P2pNode, ghost: str, option: str) -> None:
+    ann.share(top := ann.repository())
+    ann.git("bundle", "create", "all.bundle", "--all", cwd=top)
+    clone = "clone", f"{option}={top if option == '--reference' else top / 'all.bundle'}"
+    bob.git(*clone, ann.url().replace("p2p://", f"megalfs://{ghost}@"), "ghosts")
+    assert bob.git("-C", "ghosts", "config", "user.name").out == "ghost\n"
+    bob.git(*clone, ann.url(), "own", MEGALFS_SOCKS="127.0.0.1:9050")
+    bob.git("-C", "own", "fetch", MEGALFS_SOCKS="127.0.0.1:9150")
+    assert bob.git("-C", "own", "config", "http.proxy").out == "socks5h://127.0.0.1:9050\n"

@@ -65,6 +65,23 @@ class FirstClone:
             run_git(self.repository, "update-ref", "--stdin", stdin=names)
 
 
+def is_new_clone(git_dir: str | None) -> bool:
+    """Whether this is a repository's first fetch, even if `--reference` or `--bundle-uri` gave it objects."""
+    if git_dir is None:
+        return False
+    if FirstClone.find(git_dir, {}) is not None:
+        return True
+    path = Path(git_dir).absolute()
+    has_head_start = (path / "objects" / "info" / "alternates").exists() or (path / PREFIX).exists()
+    if not has_head_start or (path / "packed-refs").exists() or _only_lists():
+        return False
+    from megalfs.git.gitcmd import run_git
+
+    with suppress(StoreError):  # a newer git creates the refs only after it has heard the remote
+        return not run_git(path, "for-each-ref", "--count=1", "refs/heads", "refs/remotes", "refs/tags")
+    return True
+
+
 def _only_lists() -> bool:
     """Whether git only lists refs. git does not tell its helper, so this reads the parents' command lines."""
     pid = os.getppid()

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
-from megalfs.git.repos.first_clone import FirstClone
+from megalfs.git.repos.first_clone import FirstClone, is_new_clone
 from megalfs.git.repos.helper_protocol import SERVICES, SOCKET_NAME, ask
 
 LINE_BYTES_MAX = 4096
@@ -143,7 +143,7 @@ def _git_dir() -> Path:
 def choose_root(url: str, *, is_push: bool = False) -> Path:
     """Chooses the user's root or a persona's. A new clone keeps its persona and SOCKS server."""
     home = _root_path()
-    is_new = FirstClone.find(os.environ.get("GIT_DIR"), {}) is not None
+    is_new = is_new_clone(os.environ.get("GIT_DIR"))
     if os.path.isdir(home / "personas") or home.parent.name == "personas":  # noqa: PTH112 - never raises
         from megalfs.git.personas import choose_persona
         from megalfs.git.repos.push_guard import guard_push
