@@ -262,7 +262,7 @@ def _share(context: Context, path: Path) -> int:
     from megalfs.git.repos.shared import add_repository, not_copied
 
     args = context.args
-    _check_persona(context, path)
+    to_bind = _check_persona(context, path)
     context.warn_of_unanswered([*args.allow, *(readers(args.reader) or ())])
     with _open(context, create=True) as repos:
         own = context.root(create=True).public_key()
@@ -276,6 +276,7 @@ def _share(context: Context, path: Path) -> int:
             # Without an access list, the peers in `allow_keys` would serve the repository publicly.
             readers=readers(args.reader) if args.reader else sorted(context.settings().allow_keys) or None,
         )
+        _bind(context, to_bind)
         if repos.access.readers(repo.id) and not args.reader:
             _note_private(context, repo)
     if incomplete := not_copied(Path(repo.path)):
@@ -299,8 +300,8 @@ def _share(context: Context, path: Path) -> int:
     return 0
 
 
-def _check_persona(context: Context, path: Path) -> None:
-    """A persona shares only its own commits, and those that it cloned. The repository is then the persona's."""
+def _check_persona(context: Context, path: Path) -> Path | None:
+    """A persona shares only its own commits, and those that it cloned. Returns the git directory to bind."""
     from megalfs.git.repos.origin import CurrentRepo
     from megalfs.git.repos.shared import shared_refs
 
@@ -308,12 +309,27 @@ def _check_persona(context: Context, path: Path) -> None:
         from megalfs.git.personas import Persona
 
         persona = Persona(context.root_path)
-        # Bind first: a refusal suggests a rebase, which must use the persona's name.
-        persona.bind(tree.git_dir)
         with _open(context, create=True) as repos:
             states = [signed.state for repo in repos.all() for signed in repos.states.newest(repo.id)]
         public = [oid for state in states for oid in state.refs.values()]
-        persona.check_commits(tree.git_dir, shared_refs(tree.git_dir).values(), public)
+        try:
+            persona.check_commits(tree.git_dir, shared_refs(tree.git_dir).values(), public)
+        except PolicyError as error:
+            if not persona.is_bound(tree.git_dir):  # the suggested rebase must use the persona's name
+                error.hint = (
+                    f"to give this repository to {persona.name}, type in it:"
+                    f" git config --add include.path {shlex.quote(str(persona.gitconfig))}; {error.hint}"
+                )
+            raise
+        return tree.git_dir
+    return None
+
+
+def _bind(context: Context, git_dir: Path | None) -> None:
+    if git_dir is not None:
+        from megalfs.git.personas import Persona
+
+        Persona(context.root_path).bind(git_dir)
 
 
 def _note_private(context: Context, repo: Repo) -> None:
@@ -339,8 +355,7 @@ def _invite(context: Context) -> int:
     if place is None:  # the URL must contain the node's address
         raise NotFoundError("no node runs here that a guest could reach", hint="megalfs node start")
     named, token = context.args.repo or context.args.repo_id, secrets.token_bytes(SECRET_BYTES)
-    if not named:
-        _check_persona(context, Path())
+    to_bind = None if named else _check_persona(context, Path())
     with _open(context, create=True) as repos:
         own = context.root(create=True).public_key()
         repo = (
@@ -348,6 +363,7 @@ def _invite(context: Context) -> int:
             if named
             else add_repository(repos, own, Path(), readers_if_new=[own])
         )
+        _bind(context, to_bind)
         if repo.is_external:
             raise PolicyError(f"only the creator of {repo.name!r} invites others: {repo.creator}")
         if not repos.access.readers(repo.id):

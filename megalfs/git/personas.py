@@ -66,6 +66,12 @@ class Persona(Struct, frozen=True):
             for pair in socks.git_settings(socks.url()).items():
                 run_git(git_dir, "config", "--local", *pair)
 
+    def is_bound(self, git_dir: Path) -> bool:
+        """Whether git acts as this persona in a repository."""
+        with suppress(StoreError):  # the key is not set
+            return git_as_user(f"--git-dir={git_dir}", "config", ROOT_KEY) == os.fsencode(f"{self.path}\n")
+        return False
+
     def update_proxy(self) -> HostPort | None:
         """Gives git the SOCKS server of `persona.toml`, and returns it. A proxy is never removed."""
         server = load_with_sources(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -155,3 +156,20 @@ def test_a_clone_that_begins_with_objects(ann: P2pNode, bob: P2pNode, ghost: str
     bob.git(*clone, ann.url(), "own", MEGALFS_SOCKS="127.0.0.1:9050")
     bob.git("-C", "own", "fetch", MEGALFS_SOCKS="127.0.0.1:9150")
     assert bob.git("-C", "own", "config", "http.proxy").out == "socks5h://127.0.0.1:9050\n"
+
+
+def test_a_refused_repository_stays_the_users(ann: P2pNode, bob: P2pNode, ghost: str) -> None:
+    ann.share(ann.repository())
+    bob.git("clone", ann.url().replace("//", f"//{ghost}@"), "clone")
+    bob.git("clone", "--no-tags", ann.url(), "public")
+    mine = bob.repository("mine")
+    refused = typed(bob, "repo", "add", "../mine", cwd="clone")
+    assert refused.code == 10
+    assert typed(bob, "repo", "add", "../public", "--name", "a/b", cwd="clone").code
+    for name in ("mine", "public"):
+        assert bob.git("-C", name, "config", "user.name").out == "Bob\n"
+
+    bob.git(*shlex.split(refused.err.partition("in it: git ")[2].partition(";")[0]), cwd=mine)
+    assert typed(bob, "repo", "add", "../public", cwd="clone").code == 0
+    for name in ("mine", "public"):
+        assert bob.git("-C", name, "config", "user.name").out == "ghost\n"
