@@ -528,6 +528,7 @@ def _log(context: Context) -> int:
 
 
 def _clone(context: Context) -> int:
+    from megalfs.git.gitcmd import set_socks_proxy
     from megalfs.git.repos.clones import clone_repository
 
     with _open(context, create=False) as repos:
@@ -538,9 +539,9 @@ def _clone(context: Context) -> int:
         _fetch_newest(context, repos, repo.id, lfs=context.args.lfs)
         seq = clone_repository(repos, repo.id, output.absolute())
     if context.args.persona:
-        from megalfs.git.personas import Persona
-
-        Persona(context.root_path).bind(output.absolute() / ".git")
+        _bind(context, output.absolute() / ".git")
+    else:
+        set_socks_proxy(output.absolute() / ".git")
     if context.ui.is_json:
         context.ui.record({"repo": str(repo.id), "path": str(output.absolute()), "seq": seq})
     else:

@@ -240,6 +240,15 @@ def _network_environment(words: Sequence[str], settings: Sequence[Setting] = ())
     return environ
 
 
+def set_socks_proxy(git_dir: Path) -> None:
+    """Gives a repository this process's SOCKS server, if any. git-lfs connects to servers by itself."""
+    from megalfs.net import socks
+
+    if proxy := socks.url():
+        for setting in socks.git_settings(proxy).items():
+            run_git(git_dir, "config", "--local", *setting)
+
+
 def edit_as_user(text: str) -> str:
     """Lets the user edit a text in git's editor, and returns the result.
 

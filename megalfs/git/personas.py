@@ -19,7 +19,7 @@ from megalfs.config import PERSONA_FILE, load_with_sources
 from megalfs.core.node_key import NodeKey
 from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError, UsageError
 from megalfs.formats.hostport import HostPort
-from megalfs.git.gitcmd import git_as_user, parse_git_version, run_git
+from megalfs.git.gitcmd import git_as_user, parse_git_version, run_git, set_socks_proxy
 from megalfs.net import socks
 from megalfs.store.files import map_os_errors, write_atomic
 from megalfs.store.root import Root
@@ -63,8 +63,7 @@ class Persona(Struct, frozen=True):
         value = str(self.gitconfig)
         run_git(git_dir, "config", "--local", "--replace-all", "--fixed-value", "include.path", value, value)
         if socks.server() not in {None, self.update_proxy()}:  # from MEGALFS_SOCKS
-            for pair in socks.git_settings(socks.url()).items():
-                run_git(git_dir, "config", "--local", *pair)
+            set_socks_proxy(git_dir)
 
     def is_bound(self, git_dir: Path) -> bool:
         """Whether git acts as this persona in a repository."""

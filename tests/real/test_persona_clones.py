@@ -173,3 +173,11 @@ def test_a_refused_repository_stays_the_users(ann: P2pNode, bob: P2pNode, ghost:
     assert typed(bob, "repo", "add", "../public", cwd="clone").code == 0
     for name in ("mine", "public"):
         assert bob.git("-C", name, "config", "user.name").out == "ghost\n"
+
+
+def test_repo_clone_gives_git_the_socks_server(ann: P2pNode, bob: P2pNode) -> None:
+    ann.share(ann.repository())
+    bob.megalfs.environ["MEGALFS_SOCKS"] = "127.0.0.1:9050"  # never dialled: Ann is on loopback
+    bob.start("--bootstrap-node", ann.bootstrap)
+    wait_until(lambda: not bob.megalfs.run("repo", "clone", "tiny").code, "the clone")
+    assert bob.git("-C", "tiny", "config", "http.proxy", ok=False).out == "socks5h://127.0.0.1:9050\n"

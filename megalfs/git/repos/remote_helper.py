@@ -158,11 +158,10 @@ def choose_root(url: str, *, is_push: bool = False) -> Path:
     if is_new:
         from megalfs.net import socks
 
-        if proxy := socks.url():  # git-lfs connects by itself, to servers that the repository names
-            from megalfs.git.gitcmd import run_git
+        if socks.server():  # saves the import otherwise
+            from megalfs.git.gitcmd import set_socks_proxy
 
-            for setting in socks.git_settings(proxy).items():
-                run_git(_git_dir(), "config", "--local", *setting)
+            set_socks_proxy(_git_dir())
     return home
 
 
