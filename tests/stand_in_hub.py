@@ -39,6 +39,7 @@ class StoredFile:
     content: bytes
     is_large: bool
     missing: int = 0  # bytes added to its reported size
+    git_hash: str = "sha1"
 
     @property
     def size(self) -> int:
@@ -50,7 +51,7 @@ class StoredFile:
 
     @cached_property
     def git_id(self) -> str:
-        return hashlib.sha1(b"blob %d\0" % len(self.content) + self.content).hexdigest()
+        return hashlib.new(self.git_hash, b"blob %d\0" % len(self.content) + self.content).hexdigest()
 
     @property
     def etag(self) -> str:
@@ -95,7 +96,8 @@ class Repository:
     @property
     def commit(self) -> str:
         text = json.dumps([(path, file.git_id) for path, file in sorted(self.files.items())])
-        return hashlib.sha1(text.encode()).hexdigest()
+        git_hash = next((file.git_hash for file in self.files.values()), "sha1")
+        return hashlib.new(git_hash, text.encode()).hexdigest()
 
     def large_file(self, oid: str) -> StoredFile | None:
         return next((file for file in self.files.values() if file.oid == oid), None)
@@ -304,7 +306,7 @@ class _Handler(BaseHTTPRequestHandler):
         ):
             self._resolve(found[1] or "models", found[2], unquote(found[3]), unquote(found[4]))
         elif found := re.match(
-            r"/api/resolve-cache/(models/gpt2|[^/]+/[^/]+/[^/]+)/([0-9a-f]{40})/(.+)$", parts.path
+            r"/api/resolve-cache/(models/gpt2|[^/]+/[^/]+/[^/]+)/([0-9a-f]{40,64})/(.+)$", parts.path
         ):
             newest = hub.repositories[found[1]]
             repository = next((each for each in newest.history if each.commit == found[2]), newest)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from megalfs.cli.hf_models import Selection, Targets, optional_store
 from megalfs.cli.progress import HashProgress
 from megalfs.cli.ui import count_text
-from megalfs.core.hf import is_commit
+from megalfs.core.hf import is_sha1
 from megalfs.errors import IntegrityError, NotFoundError
 from megalfs.store.files import real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache
@@ -214,5 +214,5 @@ def with_names(blobs: Iterable[Blob], progress: HashProgress) -> Iterator[Blob]:
 
 def _report(ui: Ui, etag: str, path: Path, *, is_good: bool) -> None:
     """A small file of a model has a git id in place of an oid."""
-    ids = {"oid": None, "git_id": etag} if is_commit(etag) else {"oid": etag}
+    ids = {"oid": None, "git_id": etag} if is_sha1(etag) else {"oid": etag}
     ui.answer({**ids, "path": str(path), "ok": is_good}, f"{'ok ' if is_good else 'bad'} {etag:64} {path}")

@@ -25,7 +25,9 @@ Kind = Literal["models", "datasets", "spaces", "kernels"]
 MASK = "*" * 64
 """Replaces a hash that the Hub hides from this reader. Clients do not cache a list that has it as a Xet hash."""
 _NAME = re.compile(r"[\w.-]{1,96}(?:/[\w.-]{1,96})?\Z", re.ASCII)
-_COMMIT = re.compile(r"[0-9a-f]{40}\Z")
+GIT_ID = "(?:[0-9a-f]{40}|[0-9a-f]{64})"  # a repository uses SHA-1 or SHA-256
+GIT_BYTES_MAX = 10 << 20  # `_MAX_REGULAR_FILE_SIZE` of huggingface_hub
+_COMMIT = re.compile(rf"{GIT_ID}\Z")
 _SHARD = re.compile(r"(.*)-[0-9]+-of-([0-9]{1,6})\b")
 _NO_DATA = re.compile(r"(?:^|/)(?:\.[^/]*|LICENSE|dataset_infos?\.json|[^/]*\.(?:md|py))\Z")
 
@@ -33,6 +35,16 @@ _NO_DATA = re.compile(r"(?:^|/)(?:\.[^/]*|LICENSE|dataset_infos?\.json|[^/]*\.(?
 def is_commit(revision: str) -> bool:
     """Whether a revision is a commit id, and so is immutable."""
     return _COMMIT.match(revision) is not None
+
+
+def is_sha1(name: str) -> bool:
+    """Whether an id is a SHA-1. Such an ETag is a git id; a longer one may be a git id or an oid."""
+    return len(name) == 40 and is_commit(name)
+
+
+def may_be_git_sha256(commit: str, size: int) -> bool:
+    """Whether only a file's bytes can tell if its ETag of 64 digits is its oid or its git id."""
+    return len(commit) == 64 and size <= GIT_BYTES_MAX
 
 
 class HfRepo(Struct, frozen=True, order=True):
@@ -95,7 +107,7 @@ class HfFile(Struct, frozen=True):
 
     Attributes:
         size: in bytes.
-        git_id: SHA-1 of the git blob, which for a large file is its pointer.
+        git_id: the id of the git blob, which for a large file is its pointer.
         oid: SHA-256 of its bytes; the Hub lists it for large files only.
         xet_hash: the name of a large file in the Hub's Xet store; "" if it has none, `MASK` in a provisional list.
     """
@@ -120,7 +132,8 @@ class HfFile(Struct, frozen=True):
         if self.oid is not None:
             return hashlib.sha256(content).digest() == self.oid.raw
         header = b"blob %d\0" % len(content)
-        return hashlib.sha1(header + content, usedforsecurity=False).hexdigest() == self.git_id
+        git_hash = hashlib.sha256 if len(self.git_id) == 64 else hashlib.sha1
+        return git_hash(header + content, usedforsecurity=False).hexdigest() == self.git_id
 
 
 class CachedCommit(Struct, frozen=True):

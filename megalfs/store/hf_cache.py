@@ -26,7 +26,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, CachedCommit, HfFile, is_commit, is_provisional
+from megalfs.core.hf import MASK, CachedCommit, HfFile, is_commit, is_provisional, may_be_git_sha256
 from megalfs.core.pathrules import path_fault
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
@@ -237,7 +237,7 @@ class HfCache(Struct, frozen=True):
         for directory, _, names in os.walk(snapshot):
             for path in (Path(directory, name) for name in sorted(names) if not is_temporary(name)):
                 with suppress(OSError):
-                    found.append(_shown_file(path, path.relative_to(snapshot).as_posix()))
+                    found.append(_shown_file(path, path.relative_to(snapshot).as_posix(), commit))
         return found
 
     def set_files(self, repo: HfRepo, commit: str, files: Sequence[HfFile]) -> None:
@@ -391,15 +391,20 @@ def _expanded(path: str, environ: Mapping[str, str]) -> Path:
     return Path(os.path.expanduser(known))  # noqa: PTH111 - that of Path raises instead
 
 
-def _shown_file(path: Path, name: str) -> HfFile:
+def _shown_file(path: Path, name: str, commit: str = "") -> HfFile:
     """Describes a file of a snapshot. The name of its symlink target is its ETag. Raises OSError."""
     stamp, etag = Stamp.of(path.stat()), path.readlink().name if path.is_symlink() else ""
     size = stamp.size
-    if _SHA256.match(etag):
+    if _SHA256.match(etag) and not (may_be_git_sha256(commit, size) and _has_git_id(path, stamp, etag)):
         return HfFile(name, size, "", Oid.parse(etag))
     if is_commit(etag):
         return HfFile(name, size, etag)
     return replace(_hashed(str(path), stamp), path=name)
+
+
+@lru_cache(maxsize=HASHED_MAX)
+def _has_git_id(path: Path, stamp: Stamp, git_id: str) -> bool:
+    return HfFile("", stamp.size, git_id).has_content(path.read_bytes())
 
 
 @lru_cache(maxsize=HASHED_MAX)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import is_commit
+from megalfs.core.hf import GIT_BYTES_MAX, is_commit, is_sha1
 from megalfs.formats.ids import Oid
 from megalfs.store.files import real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, stored_files
@@ -48,7 +48,7 @@ class ModelFile(Struct, frozen=True):
     @property
     def oid(self) -> Oid | None:
         """The SHA-256 that a large file should have."""
-        return Oid.parse(self.etags[0]) if self.etags and not is_commit(self.etags[0]) else None
+        return Oid.parse(self.etags[0]) if self.etags and not is_sha1(self.etags[0]) else None
 
     def size(self) -> int:
         """Its size now, or 0 if it cannot be reached."""
@@ -138,12 +138,15 @@ def actual_etag(file: ModelFile, progress: Callable[[int], None]) -> str | None:
     try:
         with os.fdopen(open_regular(file.real), "rb") as opened:
             fd = opened.fileno()
-            header = b"blob %d\0" % os.fstat(fd).st_size
-            for is_git in dict.fromkeys(map(is_commit, file.etags)):
+            header = b"blob %d\0" % (size := os.fstat(fd).st_size)
+            for is_git in dict.fromkeys(map(is_sha1, file.etags)):
                 hasher = hashlib.sha1(header, usedforsecurity=False) if is_git else hashlib.sha256()
                 hash_fd(fd, hasher.update, progress)
                 if hasher.hexdigest() in file.etags:
                     return hasher.hexdigest()
+            if size <= GIT_BYTES_MAX:  # a repository may use SHA-256 for its git ids
+                git_id = hashlib.sha256(header + os.pread(fd, size, 0)).hexdigest()
+                return git_id if git_id in file.etags else None
     except PermissionError:
         raise
     except (OSError, ChangedError):
@@ -154,10 +157,13 @@ def actual_etag(file: ModelFile, progress: Callable[[int], None]) -> str | None:
 def is_updated(path: Path, oid: Oid) -> bool:
     """Whether `hf download --local-dir` has replaced a blob with another version. A large file is not read."""
     etag = noted_etag(path) or ""
-    if not is_commit(etag):
-        return _ETAG.match(etag) is not None and etag != str(oid)
+    if not _ETAG.match(etag) or etag == str(oid):
+        return False
+    file = ModelFile(path, real_path(path), "", (str(oid), etag))
+    if not is_sha1(etag) and file.size() > GIT_BYTES_MAX:
+        return True
     with suppress(PermissionError):
-        return actual_etag(ModelFile(path, real_path(path), "", (str(oid), etag)), lambda _: None) == etag
+        return actual_etag(file, lambda _: None) == etag
     return False
 
 

@@ -2,6 +2,7 @@
 
     .cache/huggingface/megalfs/<path>/<size>-<etag>-<selection>
 
+A git id of 64 digits has the prefix `git`, since it looks like an oid.
 A note is an empty directory. Making one needs no lock, and git and tools that copy files skip it. A pull makes the note
 before the file, so the note survives a kill. It counts only while the file has the noted bytes.
 """
@@ -16,7 +17,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.core.hf import HfFile, is_commit
+from megalfs.core.hf import HfFile, is_sha1
 from megalfs.core.pathrules import parents_of
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from megalfs.store.blobs import Store
 
 NOTES = ".cache/huggingface/megalfs"
-_NOTE = re.compile(r"([0-9]+)-([0-9a-f]{40}|[0-9a-f]{64})-[0-9a-f]+\Z")
+_NOTE = re.compile(r"([0-9]+)-([0-9a-f]{40}|(?:git)?[0-9a-f]{64})-[0-9a-f]+\Z")
 
 
 class HfDirectory:
@@ -46,7 +47,8 @@ class HfDirectory:
 
     def note(self, file: HfFile) -> None:
         """Notes that a pull writes a file."""
-        note = self.path / NOTES / file.path / f"{file.size}-{file.etag}{self._suffix}"
+        prefix = "" if file.oid or is_sha1(file.etag) else "git"
+        note = self.path / NOTES / file.path / f"{file.size}-{prefix}{file.etag}{self._suffix}"
         with suppress(OSError, MegalfsError), closing(Directory(self.path)) as directory:
             os.close(directory.open_parent(note / "inside"))
 
@@ -162,5 +164,5 @@ def _notes(directory: Path, path: str) -> Iterator[tuple[str, HfFile]]:
     """The name and the file of each note for a path."""
     with suppress(OSError):
         for found in filter(None, (_NOTE.match(e.name) for e in (directory / NOTES / path).iterdir())):
-            oid = None if is_commit(found[2]) else Oid.parse(found[2])
-            yield found[0], HfFile(path, int(found[1]), found[2], oid)
+            oid = Oid.parse(found[2]) if len(found[2]) == 64 else None
+            yield found[0], HfFile(path, int(found[1]), found[2].removeprefix("git"), oid)

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import CachedCommit, HfFile, HfRepo, best_of, is_commit, merged
+from megalfs.core.hf import CachedCommit, HfFile, HfRepo, best_of, is_sha1, merged
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import exists, real_path
@@ -616,7 +616,7 @@ def _small_files(folder: Path) -> Iterator[Path]:
     """The files of a model that has no large one, such as a tokenizer. The ETag of a small file is its git id."""
     if _FOLDER.match(folder.name):
         with suppress(OSError):
-            yield from (path for path in (folder / "blobs").iterdir() if is_commit(path.name))
+            yield from (path for path in (folder / "blobs").iterdir() if is_sha1(path.name))
         yield from (each.path for each in unlinked_in(folder))
     else:
         yield from (path for _, path in noted_files(folder))
@@ -639,7 +639,7 @@ def _copied(directory: Path, small: dict[str, list[Path]] | None) -> Iterator[tu
     for etag, path in noted_files(directory):
         if _SHA256.match(etag):
             yield Oid.parse(etag), FoundFile(path, directory)
-        elif small is not None:
+        if small is not None:  # a git id may have 64 digits too
             small.setdefault(etag, []).append(path)
 
 

@@ -25,6 +25,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from megalfs.core.hf import (
+    GIT_ID,
     MASK,
     CachedCommit,
     Commit,
@@ -57,8 +58,8 @@ FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
 NEWER_S = 0.5  # the wait for neighbours that may have a newer commit; one of them may hang
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # answers kept on disk for one repository
-_OF_COMMIT = re.compile(r"/[0-9a-f]{40}(?:[/?]|\Z)")
-_OF_BRANCH = re.compile(r"(/api/[^?]+/revision/)(?![0-9a-f]{40}\Z)[^/?]+\Z")
+_OF_COMMIT = re.compile(rf"/{GIT_ID}(?:[/?]|\Z)")
+_OF_BRANCH = re.compile(rf"(/api/[^?]+/revision/)(?!{GIT_ID}\Z)[^/?]+\Z")
 _KIND = "models|datasets|spaces|kernels"
 _INFO = re.compile(rf"(/api/(?:{_KIND})/[\w.-]+(?:/[\w.-]+)?)(?:\?.*)?\Z")
 # A repository may be named like a route, such as `org/tree`. So patterns try the longest name first.

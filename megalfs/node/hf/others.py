@@ -27,7 +27,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import CachedCommit, best_of, is_commit
+from megalfs.core.hf import GIT_ID, CachedCommit, best_of, is_commit, is_sha1
 from megalfs.core.sources import place_of
 from megalfs.core.tally import Fetched
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
@@ -405,13 +405,15 @@ class Others:
 
     def _part(self, wanted: _HubQuery, *, is_ours: bool) -> _Part:
         repo, is_open = repo_of(wanted.folder), (self.directory / wanted.folder / _OPEN).exists()
-        may_read = is_ours if wanted.revision else is_open or (is_ours and is_commit(wanted.name))
-        if may_read and not is_ours and is_commit(wanted.name):
+        # An answer's name has 64 digits, and so has a git id in a repository that uses SHA-256.
+        is_file = is_sha1(wanted.name) or not (self.directory / wanted.folder / wanted.name).exists()
+        may_read = is_ours if wanted.revision else is_open or (is_ours and is_file)
+        if may_read and not is_ours and is_file:
             may_read = self._is_listed(wanted)
         whole, last, content = (replace(wanted, offset=0), is_ours), self._last, None
         if repo is not None and may_read and not self._found.would_wait(repo):
             content = last[1] if wanted.offset and last and last[0] == whole else self._content(repo, wanted)
-        if content is None and is_ours and is_commit(wanted.name):
+        if content is None and is_ours and is_file:
             content = self._found.read_local(wanted.name, bytes_max=FILE_BYTES_MAX)
         if content is None:
             raise NotFoundError(f"no {wanted.name} of {wanted.folder} here")
@@ -444,7 +446,7 @@ class Others:
             self._announce_files(found)
             return msgspec.msgpack.encode(replace(found, is_closed=self.is_closed(repo)))
         kept = self._kept(wanted.folder, wanted.name)
-        if kept is None and is_commit(wanted.name):
+        if kept is None:
             return self._found.read_blob(repo, wanted.name, bytes_max=FILE_BYTES_MAX)
         return kept
 
@@ -461,6 +463,8 @@ class Others:
         """Stores a public model's small file for other nodes, if no cache has it. Data sets have too many."""
         if wanted.commit.is_restricted or wanted.is_of_many:
             return
+        if not is_sha1(wanted.file.etag):
+            return  # it would pass for an answer; `note_small` makes it available
         if self._found.read_blob(wanted.repo, wanted.file.etag, bytes_max=FILE_BYTES_MAX) is None:
             with suppress(OSError, MegalfsError):
                 write_atomic(self.directory / wanted.repo.folder / wanted.file.etag, content)
@@ -478,7 +482,7 @@ def _listed_ids(folder: Path, _stamp: Stamp) -> set[bytes]:
     ids: set[bytes] = set()
     for path in folder.glob("?" * 64):
         with suppress(FileNotFoundError):
-            ids.update(re.findall(rb'"([0-9a-f]{40})"', path.read_bytes()))
+            ids.update(re.findall(f'"({GIT_ID})"'.encode(), path.read_bytes()))
     return ids
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from contextlib import closing, suppress
 
-from megalfs.core.hf import Commit, HfFile, HfRepo
+from megalfs.core.hf import Commit, HfFile, HfRepo, may_be_git_sha256
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.net.hf import SMALL_BYTES_MAX, Hub, HubRefusalError
@@ -42,7 +42,13 @@ def describe(hub: Hub, repo: HfRepo, revision: str, path: str) -> tuple[WantedFi
 def file_in(reply: Reply, hub: Hub, place: str, path: str) -> HfFile:
     """The file that the headers of the URL `place` describe. Blocks."""
     etag = (reply.header("X-Linked-ETag") or reply.header("ETag")).removeprefix("W/").strip('"')
-    return HfFile(path, _size(hub, place, reply), etag, Oid.parse(etag) if _SHA256.match(etag) else None)
+    file = HfFile(path, _size(hub, place, reply), etag)
+    if not _SHA256.match(etag):
+        return file
+    is_unclear = may_be_git_sha256(reply.header("X-Repo-Commit"), file.size)
+    if is_unclear and file.has_content(hub.ask(place, bytes_max=SMALL_BYTES_MAX).body):
+        return file
+    return HfFile(path, file.size, etag, Oid.parse(etag))
 
 
 def has_moved(hub: Hub, repo: HfRepo, revision: str, path: str, commit: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import os
 from collections.abc import Callable, Coroutine, Iterator
@@ -19,6 +20,7 @@ from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.config import Settings
 from megalfs.core.hf import MASK, CachedCommit, HfFile, HfRepo, best_of
+from megalfs.errors import NotFoundError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.hf import Hub
 from megalfs.node.api import run_pull
@@ -705,3 +707,23 @@ def test_a_whole_commit_is_preferred_to_an_interrupted_download(tmp_path, upstre
             assert (await get(eve, "/acme/minilm/resolve/main/model.safetensors")).body == WEIGHTS
 
     asyncio.run(run())
+
+
+def test_a_neighbours_sha256_repository_loads_in_an_outage(
+    tmp_path: Path, upstream: StandInHub, secret: str
+) -> None:
+    repository, upstream.is_down = upstream.add("acme/minilm", FILES), True
+    for path, file in repository.files.items():
+        repository.files[path] = dataclasses.replace(file, git_hash="sha256")
+    fill_cache(tmp_path / "hub", "acme/minilm", repository)
+
+    async def scene(ann: PeerNode, _ours: PeerNode, stranger: PeerNode) -> None:
+        place = HostPort("127.0.0.1", ann.port)
+        async with hub_node(tmp_path / "bob", upstream.url, cluster_secret=secret, peers=(place,)) as bob:
+            for path, content in FILES.items():
+                assert (await get(bob, f"/acme/minilm/resolve/main/{path}")).body == content
+        query = {"folder": "models--acme--minilm", "name": repository.files["config.json"].etag, "offset": 0}
+        with pytest.raises(NotFoundError):
+            await stranger.calls.ask(place, "hub", query, dict)
+
+    play(tmp_path, upstream.url, secret, scene)
