@@ -40,6 +40,7 @@ class StoredFile:
     is_large: bool
     missing: int = 0  # bytes added to its reported size
     git_hash: str = "sha1"
+    is_xet_v2: bool = False  # a large file then has no SHA-256. Its ETag here is a guess
 
     @property
     def size(self) -> int:
@@ -51,11 +52,12 @@ class StoredFile:
 
     @cached_property
     def git_id(self) -> str:
-        return hashlib.new(self.git_hash, b"blob %d\0" % len(self.content) + self.content).hexdigest()
+        blob = self.xet.encode() if self.is_large and self.is_xet_v2 else self.content
+        return hashlib.new(self.git_hash, b"blob %d\0" % len(blob) + blob).hexdigest()
 
     @property
     def etag(self) -> str:
-        return self.oid if self.is_large else self.git_id
+        return (self.xet if self.is_xet_v2 else self.oid) if self.is_large else self.git_id
 
     @property
     def xet(self) -> str:
@@ -76,7 +78,7 @@ class StoredFile:
         if self.is_large:
             oid, xet = ("*" * 64,) * 2 if is_masked else (self.oid, self.xet)
             lfs = {"oid": oid, "size": self.size, "pointerSize": 134}
-            found |= {"lfs": lfs, "xetHash": xet}
+            found |= {"xetHash": xet} if self.is_xet_v2 else {"lfs": lfs, "xetHash": xet}
         return found
 
 
@@ -368,6 +370,8 @@ class _Handler(BaseHTTPRequestHandler):
             case "paths-info":
                 wanted = _paths(body, self.headers.get("Content-Type", ""))
                 self._json([f.entry(path) for path, f in repository.files.items() if path in wanted])
+            case "xet-read-token":
+                self._json({}, {"X-Xet-Cas-Url": self.owner.url})
             case "refs":
                 main = {"name": "main", "ref": "refs/heads/main", "targetCommit": repository.commit}
                 self._json({"branches": [main], "tags": [], "converts": []})
@@ -408,6 +412,7 @@ class _Handler(BaseHTTPRequestHandler):
         if file.is_large:
             cdn = f"{self.owner.scheme}://{self.owner.cdn}:{self.owner.port}/cdn/{file.oid}?sig=ok"
             headers["Location"] = self.owner.storage or cdn
+            headers |= {"X-Xet-Hash": file.xet} if file.is_xet_v2 else {}
         else:
             place = f"{kind}/{name}/{repository.commit}/{quote(path)}"
             headers["Location"] = f"/api/resolve-cache/{place}"

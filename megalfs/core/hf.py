@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.core.pathrules import path_fault
-from megalfs.errors import UsageError
+from megalfs.errors import PolicyError, UsageError
 from megalfs.formats.ids import Oid
 
 Kind = Literal["models", "datasets", "spaces", "kernels"]
@@ -123,6 +123,11 @@ class HfFile(Struct, frozen=True):
         """The id of its content, as clients use it."""
         return self.git_id if self.oid is None else str(self.oid)
 
+    @property
+    def is_xet_only(self) -> bool:
+        """Whether it is a large file of a Xet V2 repository. It has no SHA-256, so megalfs cannot verify it."""
+        return self.oid is None and self.xet_hash not in {"", MASK}
+
     def fault(self) -> str | None:
         """Why its path is refused on a disk."""
         return path_fault(self.path)
@@ -148,6 +153,12 @@ class CachedCommit(Struct, frozen=True):
     files: list[HfFile]
     is_closed: bool = False
     absent_bytes: int = 0
+
+
+def xet_only_error(repo: HfRepo, file: HfFile) -> PolicyError:
+    """The refusal to fetch a file that `is_xet_only`."""
+    text = f"{file.path!r} of {repo.path} cannot be verified: a Xet V2 repository lists no SHA-256"
+    return PolicyError(text, hint="hf download fetches it")
 
 
 def is_provisional(files: Iterable[HfFile]) -> bool:

@@ -54,6 +54,7 @@ class _TreeFile(Struct, omit_defaults=True):
     blob_id: str
     lfs_sha256: str | None = None
     lfs_size: int | None = None
+    xet_hash: str | None = None
 
 
 class _Tree(Struct):
@@ -245,7 +246,7 @@ class HfCache(Struct, frozen=True):
         if is_provisional(files) or self._tree(repo, commit).exists():
             return
         noted = {
-            file.path: _TreeFile(file.size, file.git_id)
+            file.path: _TreeFile(file.size, file.git_id, xet_hash=file.xet_hash or None)
             if file.oid is None
             else _TreeFile(file.size, file.git_id, str(file.oid), file.size)
             for file in sorted(files, key=lambda each: each.path)
@@ -419,4 +420,5 @@ def _hashed(path: str, stamp: Stamp) -> HfFile:
 
 def _file_of(path: str, noted: _TreeFile) -> HfFile:
     oid = None if noted.lfs_sha256 is None else Oid.parse(noted.lfs_sha256)
-    return HfFile(path, noted.size if noted.lfs_size is None else noted.lfs_size, noted.blob_id, oid)
+    size = noted.size if noted.lfs_size is None else noted.lfs_size
+    return HfFile(path, size, noted.blob_id, oid, "" if oid else noted.xet_hash or "")

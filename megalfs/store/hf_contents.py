@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from megalfs.core.hf import GIT_BYTES_MAX, is_commit, is_sha1
 from megalfs.formats.ids import Oid
 from megalfs.store.files import real_path
-from megalfs.store.hf_cache import SMALL_BYTES_MAX, stored_files
+from megalfs.store.hf_cache import LOCAL_TREES, SMALL_BYTES_MAX, local_files, stored_files
 from megalfs.store.hf_directory import NOTES, pulled_files
 from megalfs.store.hf_found import CLIENT_NOTES, LISTS_NAME, is_folder, noted_etag, noted_files
 from megalfs.store.hf_links import repo_folder
@@ -88,13 +88,16 @@ def _shown(snapshot: Path, store: Store | None) -> Iterator[ModelFile]:
     complete = stored_files(folder, commit)
     large = None if store is None else stored_files(store.root.host / LISTS_NAME / folder.name, commit)
     listed = {file.path: file.etag for file in complete or large or ()}
+    unhashed = {file.path for file in complete or () if file.is_xet_only}
     closed: list[OSError] = []
     walk = os.walk(snapshot, onerror=closed.append)
     for path in map(Path, sorted(f"{below}/{name}" for below, _, names in walk for name in names)):
         name = str(path).removeprefix(f"{snapshot}/")
         etag = listed.get(name) or _linked_etag(path)
         if etag or not (complete or _LITTER.search(name)):
-            yield ModelFile(path, real_path(path), name, (etag,) if etag else (), commit)
+            yield ModelFile(
+                path, real_path(path), name, (etag,) if etag and name not in unhashed else (), commit
+            )
     for path in (Path(error.filename) for error in closed):  # stands for the files in it
         yield ModelFile(path, path, path.relative_to(snapshot).as_posix(), (), commit)
 
@@ -123,6 +126,9 @@ def _downloaded(directory: Path, store: Store | None) -> list[ModelFile]:
         with suppress(OSError):
             if path.is_file() and path.stat().st_size > SMALL_BYTES_MAX and not path.name.startswith("."):
                 etags.setdefault(path.relative_to(directory).as_posix(), [])
+    for tree in _entries(directory / LOCAL_TREES):
+        listed = local_files(directory, tree.stem) or ()
+        etags |= {file.path: [] for file in listed if file.is_xet_only and file.path in etags}
     return [
         ModelFile(directory / name, real_path(directory / name), name, tuple(filter(_ETAG.match, known)))
         for name, known in sorted(etags.items())

@@ -1,6 +1,6 @@
 """Passes on the requests that a swarm cannot serve: logins, buckets and papers. The node stores nothing of them.
 
-A bucket's files have no SHA-256, so clients fetch them from the Hub's storage themselves.
+The files of buckets and Xet V2 repositories have no SHA-256, so clients fetch them from the Hub's storage themselves.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from urllib.parse import urljoin
 from aiohttp import web
 
 from megalfs.net.hf import Hub, next_page
+from megalfs.net.http import Reply
 from megalfs.node.http.requests import route_of
 from megalfs.node.threads import in_daemon_thread
 
@@ -30,8 +31,19 @@ async def forward(request: web.Request, hub: Hub) -> web.Response:
     is_file, path = route_of(request).startswith("/buckets/"), request.rel_url.raw_path_qs
     body, kind = await request.read(), request.headers.get("Content-Type", "")
     reply = await in_daemon_thread(hub.forward, "HEAD" if is_file else request.method, path, body, kind)
+    return _response(request, hub, reply, is_file=is_file)
+
+
+async def forward_file(request: web.Request, hub: Hub) -> web.Response:
+    """Sends a client to the Hub's storage for a file of a repository. Raises the Hub's refusal."""
+    if not await in_daemon_thread(hub.serves_files, path := request.rel_url.raw_path):
+        hub.check_here()
+    return _response(request, hub, await in_daemon_thread(hub.head, path), is_file=True)
+
+
+def _response(request: web.Request, hub: Hub, reply: Reply, *, is_file: bool) -> web.Response:
     if is_file and request.method == "GET" and reply.status == 200:
-        raise web.HTTPTemporaryRedirect(hub.url + path)  # a mirror without separate storage
+        raise web.HTTPTemporaryRedirect(reply.url)  # a mirror without separate storage
     headers = {
         name.lower(): value for name, value in reply.headers.items() if name.lower().startswith(_HEADERS)
     }

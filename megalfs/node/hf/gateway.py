@@ -51,7 +51,7 @@ from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, commit_of_branch, revision_of
 from megalfs.node.hf.data_sets import DataSetFiles
 from megalfs.node.hf.files import FileBlock, HubFiles
-from megalfs.node.hf.forwarding import FORWARDED_GETS, FORWARDED_POSTS, forward
+from megalfs.node.hf.forwarding import FORWARDED_GETS, FORWARDED_POSTS, forward, forward_file
 from megalfs.node.hf.lists import FileLists
 from megalfs.node.hf.llama_cpp import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
@@ -361,6 +361,8 @@ class HubGateway:
             if commit.is_current:  # with the commit, clients remember for good that the file is missing
                 error_headers |= headers
             return _refusal(404, f"no {path!r} in {repo.path}", error_headers)
+        if file.is_xet_only:
+            return await forward_file(request, hub)
         wanted = WantedFile(hub, repo, commit, file, is_of_many=len(files) >= FILES_MIN)
         self._loaded.was_asked_for(hub, repo, commit.id)
         async with signs_of_life(request):
@@ -397,6 +399,8 @@ class HubGateway:
             raise
         if is_commit(commit) and revision != commit:
             await for_asker(self._note_told, request, repo, revision, commit)
+        if wanted.file.is_xet_only:
+            return await forward_file(request, wanted.hub)
         headers = {"Accept-Ranges": accepted_ranges(request), "Content-Type": "application/octet-stream"}
         if commit:
             headers["X-Repo-Commit"] = commit
@@ -716,6 +720,8 @@ def _forwarded_headers(reply: Reply) -> dict[str, str]:
 
 
 def _without_xet(entry: dict[str, object]) -> dict[str, object]:
+    if not entry.get("lfs"):
+        return entry  # only the hash tells a file of a Xet V2 repository from a small one
     return {name: value for name, value in entry.items() if name != "xetHash" or value == MASK}
 
 

@@ -27,7 +27,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import GIT_ID, CachedCommit, best_of, is_commit, is_sha1
+from megalfs.core.hf import GIT_ID, CachedCommit, best_of, is_commit, is_sha1, xet_only_error
 from megalfs.core.sources import place_of
 from megalfs.core.tally import Fetched
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
@@ -231,6 +231,8 @@ class Others:
             prefers_nodes: other nodes get a short try before the Hub.
         """
         repo, commit, file = wanted.repo, wanted.commit, wanted.file
+        if file.is_xet_only:
+            raise xet_only_error(repo, file)
         if file.has_content(b""):
             return Fetched(b"")  # clients do not request an empty file, so nodes often lack it
 

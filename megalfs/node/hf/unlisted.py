@@ -43,6 +43,8 @@ def file_in(reply: Reply, hub: Hub, place: str, path: str) -> HfFile:
     """The file that the headers of the URL `place` describe. Blocks."""
     etag = (reply.header("X-Linked-ETag") or reply.header("ETag")).removeprefix("W/").strip('"')
     file = HfFile(path, _size(hub, place, reply), etag)
+    if etag == reply.header("X-Xet-Hash"):
+        return HfFile(path, file.size, etag, xet_hash=etag)
     if not _SHA256.match(etag):
         return file
     is_unclear = may_be_git_sha256(reply.header("X-Repo-Commit"), file.size)

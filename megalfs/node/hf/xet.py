@@ -25,6 +25,7 @@ from megalfs.core.hf import MASK, HfRepo
 from megalfs.errors import MegalfsError
 from megalfs.node.events import tell
 from megalfs.node.hf.files import HubFiles
+from megalfs.node.hf.forwarding import forward
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.threads import in_daemon_thread
 
@@ -88,6 +89,8 @@ class XetReads:
         repo = HfRepo.parse(f"{request.match_info['kind']}/{request.match_info['repo']}")
         commit = await in_daemon_thread(hub.commit, repo, request.match_info["revision"])
         commit, files = await in_daemon_thread(hub.listing, repo, commit)
+        if any(file.is_xet_only for file in files):
+            return await forward(request, hub)
         if files:
             await self._admit(WantedFile(hub, repo, commit, max(files, key=lambda file: file.size)))
         named = {xet_name(file): file for file in files if file.oid is not None}

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from megalfs.core.hf import CachedCommit, HfFile, is_commit, is_provisional
+from megalfs.core.hf import CachedCommit, HfFile, is_commit, is_provisional, xet_only_error
 from megalfs.core.pathrules import escape_for_terminal, work_tree_fault
 from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
@@ -366,6 +366,8 @@ class HfPull:
             )
         elif self._written is not None and f"/{NOTES}/" in f"/{file.path}/":
             error = PolicyError(f"the name '{shown}' is refused: megalfs keeps its notes there")
+        elif file.is_xet_only:
+            error = xet_only_error(self._target.repo, file)
         elif self._access.is_offline and not self._is_here(file):
             error = self._absence(file)
         elif not self._options.force and (place := self._in_the_way(file)) is not None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, Commit, is_commit, is_provisional, merged
+from megalfs.core.hf import MASK, Commit, is_commit, is_provisional, merged, xet_only_error
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.net.hf import HubFailureError, HubLimitError, HubRefusalError
 from megalfs.node.hf.answers import HubAnswers, KnownHub
@@ -99,6 +99,8 @@ class HfLookup:
             if is_verdict(error) or (code == "EntryNotFound" and PurePosixPath(path).suffix):
                 raise
             return None  # the path may be that of a directory
+        if wanted.file.is_xet_only:
+            raise xet_only_error(repo, wanted.file)
         file = replace(wanted.file, xet_hash=MASK)
         if not (is_commit(commit) and (file.oid or is_commit(file.git_id)) and self.access.chosen([file])):
             return None

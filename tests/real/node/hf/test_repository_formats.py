@@ -8,7 +8,8 @@ from hf_clients import hf_client
 from hub_nodes import fill_cache, fill_directory
 from processes import ask
 from real.node import test_users_files
-from real.node.test_users_files import MODEL, NAME, NEW, OLD, SMALL, start
+from real.node.test_users_files import LARGE, MODEL, NAME, NEW, OLD, SMALL, start
+from stand_in_hub import OWNER, READER
 
 ann, hub = test_users_files.ann, test_users_files.hub
 
@@ -56,3 +57,37 @@ def test_verify_knows_the_git_ids_of_a_sha256_repository(ann, hub):
         assert len(ann.ok("verify", place, "--json").records) == 2
         (place / SMALL).write_bytes(NEW[SMALL])
         assert ann.run("verify", place).code == 4
+
+
+def test_a_xet_v2_repository_loads_through_a_node(ann, hub):
+    add(hub, OLD, is_xet_v2=True).is_gated = True
+    address = start(ann).address
+    for name, endpoint in (("plain", hub.url), ("through", f"http://{address}")):
+        client = hf_client(ann.directory / name, endpoint, environ={"HF_TOKEN": OWNER})
+        client.ok("hf", "download", NAME, "--local-dir", "here")
+        assert content(client.home / "here") == OLD
+    token = ask(address, f"/api/models/{NAME}/xet-read-token/main", {"Authorization": f"Bearer {OWNER}"})
+    assert token.headers["x-xet-cas-url"] == hub.url
+    assert ask(address, f"/{NAME}/resolve/main/{LARGE}").status == 401
+    hub.refuses, hub.refusal, hub.refuses_below = 10**6, 404, "/api/models/"
+    assert ask(address, f"/{NAME}/resolve/main/{LARGE}", {"Authorization": f"Bearer {READER}"}).status == 302
+
+
+def test_pull_and_keep_say_that_a_file_has_no_sha256(ann, hub):
+    add(hub, OLD, is_xet_v2=True)
+    start(ann)
+    for command in ("pull", "keep"):
+        done = ann.run(command, MODEL)
+        assert done.code
+        assert "Xet V2" in done.err
+    assert hub.bytes_sent < 1000
+    ann.ok("pull", MODEL, "--exclude", LARGE)
+
+
+@pytest.mark.parametrize("flag", ["--cache-dir", "--local-dir"])
+def test_verify_does_not_call_a_xet_v2_file_damaged(ann, hub, flag):
+    add(hub, OLD, is_xet_v2=True)
+    hf_client(ann.directory, hub.url).ok("hf", "download", NAME, flag, "hub")
+    done = ann.run("verify", "hub")
+    assert (done.code, "is not checked" in done.err) == (3, True), done.err
+    ann.ok("verify")
