@@ -143,6 +143,8 @@ class StandInHub:
     flips: int | None = None  # the byte at this offset of large files is corrupted once
     is_down: bool = False
     logins: int = 0  # the number of the one valid browser login, which is the owner's
+    stage: str = "RUNNING"  # of all jobs and Spaces
+    streams: int = 0  # the number of open event streams
     tls: ssl.SSLContext | None = None
     round_trip_s: float = 0.0  # each request waits this long, and so does each handshake of TCP or TLS
     connections: list[socket.socket] = field(default_factory=list)
@@ -286,6 +288,10 @@ class _Handler(BaseHTTPRequestHandler):
             self._fail(401, "", "the token has expired")
         elif parts.path == "/api/whoami-v2" and self._token == OWNER:
             self._json({"name": "owner", "orgs": []})
+        elif re.match(
+            r"/api/(jobs/|spaces/.*/(logs/run|runtime)$|buckets/.*/events$|validate-yaml)", parts.path
+        ):
+            self._live(parts.path)
         elif found := re.match(r"(?:/api)?/buckets/([^/]+/[^/]+)(?:/([a-z-]+)/?(.*))?", parts.path):
             self._bucket(found[1], found[2], unquote(found[3] or ""), parse_qs(parts.query), body)
         elif parts.path == "/api/models":
@@ -315,6 +321,23 @@ class _Handler(BaseHTTPRequestHandler):
             self._send_file(repository.files[unquote(found[3])], {"X-Repo-Commit": repository.commit})
         else:
             self._fail(404, "", "not found")
+
+    def _live(self, path: str) -> None:
+        """Sends a state, or one event of a stream that stays open while the job runs."""
+        hub, event = self.owner, b'event: ready\ndata: {"data": "step 1"}\n\n'
+        if self._token != OWNER:
+            self._fail(401, "", "log in")
+        elif path.endswith(("/logs", "/run", "/events")):
+            hub.streams += 1
+            self._begin(200, {"Content-Type": "text/event-stream", "Transfer-Encoding": "chunked"})
+            self.wfile.write(b"%x\r\n%s\r\n" % (len(event), event))
+            with suppress(OSError):
+                if hub.stage == "RUNNING":
+                    self.rfile.read()
+                self.wfile.write(b"0\r\n\r\n")
+            hub.streams -= 1
+        else:
+            self._json({"stage": hub.stage, "status": {"stage": hub.stage}})
 
     def _bucket(self, name: str, route: str, path: str, query: dict[str, list[str]], body: bytes) -> None:
         """Shows a model as a bucket, as `hf_api.py` of huggingface_hub 2.9 reads one. A page has one file."""

@@ -1,26 +1,45 @@
-"""Passes on the requests that a swarm cannot serve: logins, buckets and papers. The node stores nothing of them.
+"""Passes on the requests that a swarm cannot serve: logins, buckets, jobs and papers. The node stores nothing of them.
 
 The files of buckets and Xet V2 repositories have no SHA-256, so clients fetch them from the Hub's storage themselves.
 """
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from http.client import HTTPException
 from urllib.parse import urljoin
 
 from aiohttp import web
 
 from megalfs.net.hf import Hub, next_page
-from megalfs.net.http import Reply
+from megalfs.net.http import READ_BYTES, HttpConnection, Reply, parse_url
 from megalfs.node.http.requests import route_of
-from megalfs.node.threads import in_daemon_thread
+from megalfs.node.threads import in_daemon_thread, start_daemon
 
+SILENT_S_MAX = 150.0  # clients wait up to 120 s for the next event
+POLL_S = 0.5
+STREAMS = (
+    "/api/buckets/{owner}/{name}/events",
+    "/api/jobs/{owner}/{job}/{stream:logs|metrics|events}",
+    "/api/spaces/{owner}/{name}/logs/{stream:build|run}",
+)
 _BUCKET_FILE = "/buckets/{owner}/{name}/resolve/{path:(?s:.+)}"
-FORWARDED_GETS = ("/api/buckets/{path:(?s:.+)}", _BUCKET_FILE, "/papers/{paper}.md")
+FORWARDED_GETS = (
+    "/api/buckets/{path:(?s:.+)}",
+    _BUCKET_FILE,
+    "/papers/{paper}.md",
+    "/api/jobs/{path:.+}",
+    "/api/scheduled-jobs/{path:.+}",
+    "/api/spaces/{owner}/{name}/runtime",
+)
 FORWARDED_POSTS = (
     "/oauth/device",
     "/oauth/token",
     "/oauth/revoke",
     "/api/credentials/revoke",
+    "/api/validate-yaml",
     "/api/buckets/{owner}/{name}/paths-info",
 )
 _HEADERS = ("x-", "etag", "link", "ratelimit", "retry-after")
@@ -39,6 +58,38 @@ async def forward_file(request: web.Request, hub: Hub) -> web.Response:
     if not await in_daemon_thread(hub.serves_files, path := request.rel_url.raw_path):
         hub.check_here()
     return _response(request, hub, await in_daemon_thread(hub.head, path), is_file=True)
+
+
+async def forward_stream(request: web.Request, hub: Hub, must_end: Callable[[], bool]) -> web.StreamResponse:
+    """Passes on server-sent events as they come, until one side leaves or `must_end` says so."""
+    url = hub.url + request.rel_url.raw_path_qs
+    connection = HttpConnection(parse_url(url), proxies=hub.proxies, timeout_s=SILENT_S_MAX)
+    sent = hub.headers | {"Accept": request.headers.get("Accept", "*/*")}
+
+    async def watch() -> None:
+        while True:
+            await asyncio.sleep(POLL_S)
+            if request.transport is None or must_end():
+                connection.cut()
+
+    watching = asyncio.create_task(watch())
+    try:
+        answer = await in_daemon_thread(connection.request, request.method, url, headers=sent)
+        passed = (*_HEADERS, "content-type", "date", "location")  # clients compare events with the date
+        headers = {name: value for name, value in answer.getheaders() if name.lower().startswith(passed)}
+        response = web.StreamResponse(status=answer.status, headers=headers | {"Cache-Control": "no-store"})
+        with suppress(OSError, HTTPException):
+            await response.prepare(request)
+            while block := await in_daemon_thread(answer.read1, READ_BYTES):
+                await response.write(block)
+            return response
+        if request.transport is not None:
+            request.transport.abort()  # the client must see that the stream broke
+        return response
+    finally:
+        watching.cancel()
+        connection.cut()
+        start_daemon(connection.close)  # it waits for a running read
 
 
 def _response(request: web.Request, hub: Hub, reply: Reply, *, is_file: bool) -> web.Response:

@@ -51,7 +51,14 @@ from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, commit_of_branch, revision_of
 from megalfs.node.hf.data_sets import DataSetFiles
 from megalfs.node.hf.files import FileBlock, HubFiles
-from megalfs.node.hf.forwarding import FORWARDED_GETS, FORWARDED_POSTS, forward, forward_file
+from megalfs.node.hf.forwarding import (
+    FORWARDED_GETS,
+    FORWARDED_POSTS,
+    STREAMS,
+    forward,
+    forward_file,
+    forward_stream,
+)
 from megalfs.node.hf.lists import FileLists
 from megalfs.node.hf.llama_cpp import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
@@ -134,6 +141,7 @@ class HubGateway:
             web.get("/v1/reconstructions/{hash}", self._for_clients(self._xet.reconstruction)),
             web.get("/v2/reconstructions/{hash}", self._for_clients(_has_no_such_version)),
             web.get("/v2/{repo:.+?}/manifests/{tag}", self._for_clients(self._quantized)),
+            *(web.get(path, self._for_clients(self._forward_stream)) for path in STREAMS),
             *(web.get(path, self._for_clients(self._forward)) for path in FORWARDED_GETS),
             *(web.post(path, self._for_clients(self._forward)) for path in FORWARDED_POSTS),
             web.get("/api/{path:.+}", self._for_clients(self._api)),
@@ -335,6 +343,9 @@ class HubGateway:
             return await forward(request, self._hub(request))
         except TemporaryError as error:
             return _refusal(BRIEFLY_AWAY, error.line)  # raising it would repeat the request
+
+    async def _forward_stream(self, request: web.Request) -> web.StreamResponse:
+        return await forward_stream(request, self._hub(request), lambda: self._node.is_draining)
 
     async def _xet_token(self, request: web.Request) -> web.StreamResponse:
         return await self._xet.token(request, self._hub(request))

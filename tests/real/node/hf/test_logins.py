@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from hf_clients import hf_client
-from processes import wait_until
+from processes import ask, wait_until
 from real.node import test_users_files
 from real.node.test_users_files import LARGE, MODEL, NAME, start
 from stand_in_hub import OWNER, READER
@@ -118,3 +118,33 @@ def test_a_private_bucket_reads_as_without_a_node(ann, hub, client):
     assert client.ok("python", "-c", READS_A_BUCKET, HF_TOKEN=OWNER, **through) == plain
     assert "401" in client.run("python", "-c", READS_A_BUCKET, **through).out
     assert "only reads" in client.run("hf", "buckets", "delete", NAME, "--yes", HF_TOKEN=OWNER, **through).out
+
+
+READS_STREAMS = f"""
+from huggingface_hub import HfApi, get_session
+api = HfApi()
+print(next(api.fetch_job_logs(job_id="1", namespace="owner")), next(api.fetch_space_logs("{NAME}")))
+url = api.endpoint + "/api/buckets/{NAME}/events"
+with get_session().stream("GET", url, headers={{"Authorization": "Bearer {OWNER}"}}) as events:
+    print(events.headers["content-type"], next(events.iter_lines()))
+"""
+
+
+def test_event_streams_pass_through_a_node(ann, hub, client):
+    address = start(ann).address
+    plain = client.ok("python", "-c", READS_STREAMS, HF_TOKEN=OWNER)
+    assert "step 1 step 1" in plain
+    assert client.ok("python", "-c", READS_STREAMS, HF_TOKEN=OWNER, HF_ENDPOINT=f"http://{address}") == plain
+    wait_until(lambda: not hub.streams, "the end of the streams that the client has left")
+    assert ask(address, "/api/jobs/owner/1/logs").status == 401
+    hub.stage = "COMPLETED"
+    assert b"step 1" in ask(address, "/api/jobs/owner/1/logs", {"Authorization": f"Bearer {OWNER}"}).body
+
+
+def test_states_and_checks_of_cards_are_passed_on(ann, hub):
+    address, login = start(ann).address, {"Authorization": f"Bearer {OWNER}"}
+    for hub.stage in ("RUNNING", "ERROR"):
+        for path in ("/api/jobs/owner/1", f"/api/spaces/{NAME}/runtime"):
+            assert ask(address, path, login).json()["stage"] == hub.stage
+    assert ask(address, "/api/validate-yaml", login, method="POST", body=b"{}").status == 200
+    assert ask(address, "/api/jobs/owner", login, method="POST", body=b"{}").status == 501
