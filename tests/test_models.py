@@ -534,3 +534,15 @@ def test_an_outage_returns_the_newer_commit_of_a_plain_client(hub, tmp_path, mon
     hub.is_down = True
     place = megalfs.snapshot_download("acme/minilm")
     assert (Path(place).name, (new.parents[1] / "refs/main").read_text()) == (new.name, new.name)
+
+
+def test_the_files_of_a_file_manager_are_no_part_of_a_model(
+    hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = FILES | {"a/.DS_Store": b"committed"}
+    snapshot = fill_cache(tmp_path / "hf/hub", "acme/mac", hub.add("acme/mac", files))
+    for name in (".DS_Store", "a/._model.safetensors", "Thumbs.db", "../.DS_Store", "../../refs/._main"):
+        (snapshot / name).write_bytes(b"\0\5\x16\7\xff")
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    pulled = megalfs.pull("hf://acme/mac")
+    assert sorted(file.path.read_bytes() for file in pulled.files) == sorted(files.values())

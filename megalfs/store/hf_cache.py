@@ -43,6 +43,7 @@ TREE_VERSION = 1  # `format_version` of huggingface_hub/_tree_cache.py
 SMALL_BYTES_MAX = 10_000_000  # the Hub keeps no larger file in git itself
 HASHED_MAX = 32_768  # files without a symlink or a list, whose ids are remembered
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
+_OF_FILE_MANAGER = re.compile(r"\._.*|\.DS_Store|Thumbs\.db|desktop\.ini")
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})", re.ASCII)
 _TRUE = frozenset({"1", "ON", "YES", "TRUE"})  # ENV_VARS_TRUE_VALUES of huggingface_hub/constants.py
 
@@ -238,7 +239,8 @@ class HfCache(Struct, frozen=True):
         for directory, _, names in os.walk(snapshot):
             for path in (Path(directory, name) for name in sorted(names) if not is_temporary(name)):
                 with suppress(OSError):
-                    found.append(_shown_file(path, path.relative_to(snapshot).as_posix(), commit))
+                    if not _OF_FILE_MANAGER.fullmatch(path.name) or path.is_symlink():
+                        found.append(_shown_file(path, path.relative_to(snapshot).as_posix(), commit))
         return found
 
     def set_files(self, repo: HfRepo, commit: str, files: Sequence[HfFile]) -> None:
