@@ -546,3 +546,9 @@ def test_the_files_of_a_file_manager_are_no_part_of_a_model(
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     pulled = megalfs.pull("hf://acme/mac")
     assert sorted(file.path.read_bytes() for file in pulled.files) == sorted(files.values())
+
+
+def test_a_bucket_is_not_taken_for_a_model(hub: StandInHub) -> None:
+    with pytest.raises(megalfs.MegalfsError, match="bucket's files"):
+        megalfs.pull("hf://buckets/acme/minilm")
+    assert not hub.requests

@@ -51,6 +51,10 @@ class HfTarget(Struct, frozen=True):
     def parse(cls, text: str) -> Self:
         """Raises UsageError."""
         rest = text[len(HF_SCHEME) :].rstrip("/")
+        if rest.startswith("buckets/"):
+            raise UsageError(
+                "a bucket's files have no SHA-256 to verify", hint="hf buckets sync fetches them"
+            )
         name, at, tail = rest.partition("@")
         repo, pattern = HfRepo.leading(name)
         if not at or pattern:
