@@ -27,6 +27,7 @@ from hf_clients import hf_client
 from processes import Megalfs, free_port, wait_until
 from stand_in_hub import READER, StandInHub
 
+from megalfs.store.hf_directory import NOTES
 from soak.walk import Walk
 
 BASE, TUNED, GATED = MODELS = ("acme/base", "acme/tuned", "acme/gated")
@@ -382,7 +383,11 @@ class Models(Walk):
                 if not self.folder(user, name).is_symlink():
                     user.call("2.x", "remove", name=name, is_prune=how == "prune")
             case "local":
-                shutil.rmtree(user.home / "local" / Path(name).name, ignore_errors=True)
+                directory = user.home / "local" / Path(name).name
+                has_pulled_files = (directory / NOTES).exists()
+                shutil.rmtree(directory, ignore_errors=True)
+                if has_pulled_files:  # `verify` reports them as lost until then
+                    user.megalfs.ok("gc")
             case "pulled":
                 if (directory := user.home / "pulled" / Path(name).name).exists():
                     with self.untouched(user):
