@@ -186,7 +186,8 @@ def _check_link(store: Store, path: Path) -> None:
     if not (os.path.islink(path) and is_folder(path)) or store.index.has_below(path):  # noqa: PTH114 - never raises
         return
     real, tree = real_path(path), store.index.directory_at(path)
-    files = set(_files_at(store, real))
+    resolved = cache(real_path)  # after a second move, the records have the path in between
+    files = {(resolved(each.parent) / each.name, oid) for each, oid in _files_at(store, real)}
     if tree is not None and set(trees_at(store, real).values()) == {tree}:
         is_named = not files or any((real / each.path, each.oid) in files for each in _entries(store, tree))
     else:

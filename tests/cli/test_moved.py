@@ -302,3 +302,11 @@ def test_rm_hashes_files_that_only_have_new_stamps(ann, move):
     assert (ann.run("rm", path).code, len(read(path))) == (10, len(FIRST))
     ann.ok("rm", write(path, {"config.json": FIRST["config.json"]}))
     assert not read(path)
+
+
+def test_rm_follows_two_moves(ann):
+    (link := ann.directory / "link").symlink_to(first := write(ann.directory / "first", FIRST))
+    ann.ok("publish", link)
+    first.symlink_to(first.rename(ann.directory / "second"))
+    ann.ok("rm", link)
+    assert (read(link), lines(ann)) == ({}, [])
