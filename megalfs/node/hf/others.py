@@ -80,6 +80,7 @@ class _HubQuery(Struct, frozen=True, omit_defaults=True):
     name: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})$")]
     offset: Annotated[int, Meta(ge=0)]
     revision: Annotated[str, Meta(max_length=255)] = ""
+    is_git_id: bool = False  # needed if the git id has 64 digits, as an answer's name does
 
 
 class _Part(Struct):
@@ -238,7 +239,7 @@ class Others:
 
         def from_nodes(within_s: float | None) -> Fetched | None:
             return self._fetch(
-                _HubQuery(repo.folder, file.etag, 0),
+                _HubQuery(repo.folder, file.etag, 0, is_git_id=True),
                 asks=self._node.cluster.has if commit.is_restricted else lambda _: True,
                 is_private=commit.is_restricted,
                 is_right=file.has_content,
@@ -407,8 +408,9 @@ class Others:
 
     def _part(self, wanted: _HubQuery, *, is_ours: bool) -> _Part:
         repo, is_open = repo_of(wanted.folder), (self.directory / wanted.folder / _OPEN).exists()
-        # An answer's name has 64 digits, and so has a git id in a repository that uses SHA-256.
-        is_file = is_sha1(wanted.name) or not (self.directory / wanted.folder / wanted.name).exists()
+        is_file = is_sha1(wanted.name) or (
+            wanted.is_git_id and not (self.directory / wanted.folder / wanted.name).exists()  # not an answer
+        )
         may_read = is_ours if wanted.revision else is_open or (is_ours and is_file)
         if may_read and not is_ours and is_file:
             may_read = self._is_listed(wanted)
@@ -448,7 +450,7 @@ class Others:
             self._announce_files(found)
             return msgspec.msgpack.encode(replace(found, is_closed=self.is_closed(repo)))
         kept = self._kept(wanted.folder, wanted.name)
-        if kept is None:
+        if kept is None and (wanted.is_git_id or is_sha1(wanted.name)):
             return self._found.read_blob(repo, wanted.name, bytes_max=FILE_BYTES_MAX)
         return kept
 

@@ -723,7 +723,27 @@ def test_a_neighbours_sha256_repository_loads_in_an_outage(
             for path, content in FILES.items():
                 assert (await get(bob, f"/acme/minilm/resolve/main/{path}")).body == content
         query = {"folder": "models--acme--minilm", "name": repository.files["config.json"].etag, "offset": 0}
-        with pytest.raises(NotFoundError):
-            await stranger.calls.ask(place, "hub", query, dict)
+        for is_git_id in (False, True):
+            with pytest.raises(NotFoundError):
+                await stranger.calls.ask(place, "hub", query | {"is_git_id": is_git_id}, dict)
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
+def test_a_ping_or_a_missing_answer_reads_no_files(tmp_path, upstream, secret, monkeypatch):
+    """That takes seconds for a data set, and a node that is slow to answer a ping counts as silent."""
+    fill_cache(tmp_path / "hub", "acme/minilm", upstream.add("acme/minilm", FILES))
+    searched = []
+    for name in ("store.hf_found.small_unlinked_in", "node.hf.others._listed_ids"):
+        monkeypatch.setattr(f"megalfs.{name}", lambda folder, *_: searched.append(folder) or {})
+
+    async def scene(ann: PeerNode, ours: PeerNode, stranger: PeerNode) -> None:
+        await get(ann, "/acme/minilm/resolve/main/config.json")
+        for asker in (ours, stranger):
+            for digit in "0a":
+                query = {"folder": "models--acme--minilm", "name": digit * 64, "offset": 0}
+                with pytest.raises(NotFoundError):
+                    await asker.calls.ask(HostPort("127.0.0.1", ann.port), "hub", query, dict)
+        assert not searched
 
     play(tmp_path, upstream.url, secret, scene)
