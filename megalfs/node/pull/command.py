@@ -92,6 +92,7 @@ class PullSet:
         self._latest: PullRequest | None = None
         self._has_waited_in_vain = False  # for a source of some file
         self._lost = LostOrigins()
+        self._skipped: list[Job] = []  # they failed without a request to their origins
 
     # --- running -----------------------------------------------------------------------------------------
 
@@ -197,6 +198,23 @@ class PullSet:
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, MegalfsError):
                 raise result
+        await self._retry_skipped()
+
+    async def _retry_skipped(self) -> None:
+        """Asks lost origins for a few distant files, and goes on if one arrives. Only some files may be broken."""
+        while skipped := self._skipped[::-1]:
+            self._skipped, self._lost = [], LostOrigins()
+            sample = skipped[:: 1 + len(skipped) // PULLS_AT_ONCE]
+            await self._run_again(sample)
+            if any(job.error is None for job in sample):
+                await self._run_again([job for job in skipped if job not in sample])
+
+    async def _run_again(self, failed: Sequence[Job]) -> None:
+        for job in failed:
+            job.pull = job.error = None
+        jobs, self._jobs = self._jobs, Jobs()  # the old totals count them as ended
+        self._jobs.extend(jobs)
+        await run_all(map(self._run, failed))
 
     def _raise_failures(self) -> None:
         failed = self._unknown + [(str(job.path), job.error) for job in self._jobs if job.error is not None]
@@ -450,6 +468,7 @@ class PullSet:
                 job.error = error
                 self._has_waited_in_vain |= lacks_source
                 if lost is not None and lacks_source:
+                    self._skipped.append(job)
                     job.error = TemporaryError(
                         f"its origin has failed for other files: {lost}", hint=lost.hint
                     )

@@ -77,6 +77,14 @@ def test_single_failures_do_not_end_its_use(tmp_path, origin):
     assert len(list((tmp_path / "got").glob("??"))) == COUNT * 3 // 4
 
 
+def test_a_run_of_broken_files_does_not_block_the_others(tmp_path, origin):
+    pull = puller(tmp_path, origin, 1000)
+    origin.fails = lambda number: number < 20
+    with pytest.raises(PartialError, match=f"20 of {COUNT}"):
+        pull()
+    assert len(list((tmp_path / "got").glob("??"))) == COUNT - 20
+
+
 def test_a_cut_ends_the_wait_for_a_server_without_keep_alive():
     with socket.create_server(("127.0.0.1", 0)) as server:
         url = f"http://127.0.0.1:{server.getsockname()[1]}/"
