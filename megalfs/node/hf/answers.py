@@ -41,15 +41,17 @@ from megalfs.net.hf import (
     INFO_BYTES_MAX,
     Hub,
     HubAbsentError,
+    HubDropError,
+    HubHangError,
     HubLimitError,
     HubRefusalError,
     RepoInfo,
     files_in,
     list_path,
 )
-from megalfs.net.http import Reply, shown_url
+from megalfs.net.http import NoConnectionError, Reply, shown_url
 from megalfs.node.hf.others import UNCONFIRMED, Others
-from megalfs.node.hf.outage import Outage
+from megalfs.node.hf.outage import HANG_S, PROBE_TIMEOUT_S, Outage
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_found import repo_of
 
@@ -58,6 +60,7 @@ FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
 NEWER_S = 0.5  # the wait for neighbours that may have a newer commit; one of them may hang
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # answers kept on disk for one repository
+_ANY_REVISION = "/api/models/megalfs/probe/revision/main"  # a refusal also shows that the API works
 _OF_COMMIT = re.compile(rf"/{GIT_ID}(?:[/?]|\Z)")
 _OF_BRANCH = re.compile(rf"(/api/[^?]+/revision/)(?!{GIT_ID}\Z)[^/?]+\Z")
 _KIND = "models|datasets|spaces|kernels"
@@ -176,9 +179,15 @@ class HubAnswers:
         except (HubLimitError, TemporaryError) as error:
             if (late := self._recent.get(key)) is not None and late is not last:
                 return late  # the answer to an earlier request has arrived meanwhile
-            self.failure = copy(error)
-            if isinstance(error, TemporaryError) and not was_away:
-                self.outage.begin(path, error, partial(self._renew_late, hub, path, key))
+            ask_late = partial(self._renew_late, hub, path, key)
+            if was_away or not _fails_alone(hub, path, error):
+                self.failure = copy(error)
+                if isinstance(error, TemporaryError) and not was_away:
+                    self.outage.begin(path, error, ask_late)
+            elif isinstance(error, HubHangError):
+                if last is None:
+                    return self._renew(replace(hub, patience_s=HANG_S), path, key)
+                threading.Thread(target=ask_late, args=(HANG_S,), name="megalfs-late", daemon=True).start()
             kept = last.answer if last is not None else None
             if kept is None and not hub.token:
                 known = KnownHub(hub.url, proxies=hub.proxies, answers=self)
@@ -350,6 +359,16 @@ def commit_of_branch(path: str, reply: Reply) -> str | None:
         with suppress(MegalfsError):
             return reply.read(_Revision).sha
     return None
+
+
+def _fails_alone(hub: Hub, path: str, error: MegalfsError) -> bool:
+    """Whether a route such as search has failed, while the Hub still answers about repositories. Blocks."""
+    if _OF_REPOSITORY.match(path) or isinstance(error, HubLimitError | HubDropError | NoConnectionError):
+        return False
+    with suppress(MegalfsError):
+        hub.probe(_ANY_REVISION, PROBE_TIMEOUT_S)
+        return True
+    return False
 
 
 def _is_masked(reply: Reply) -> bool:

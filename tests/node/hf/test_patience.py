@@ -444,3 +444,39 @@ def test_a_neighbour_replaces_a_silent_hub_for_a_tiny_file(
             assert pulled == {"tiny.bin": FILES["tiny.bin"]}
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_a_failing_search_does_not_hide_a_new_commit(tmp_path, hub, clock, is_slow):
+    def delay(url: str, timeout_s: float) -> None:
+        if "search=" in url:
+            clock.skip(timeout_s)
+            raise TemporaryError("timed out")
+
+    async def scene(node: PeerNode) -> None:
+        for path in (INFO, search := "/api/models?search=mini"):
+            assert (await get(node, path)).status == 200
+        commit = hub.add("acme/minilm", {"config.json": b"[]"}).commit
+        clock.skip(100)
+        if is_slow:
+            clock.delay = delay
+            assert (await get(node, search)).status == 200
+        else:
+            hub.refuses, hub.refusal, hub.refuses_below = ALWAYS, 500, "/api/quicksearch"
+            assert (await get(node, "/api/quicksearch?q=mini")).status == 500
+        assert commit.encode() in (await get(node, INFO)).body
+
+    play(tmp_path, hub, scene)
+
+
+def test_a_slow_search_gets_its_answer(tmp_path, hub, clock):
+    def delay(url: str, timeout_s: float) -> None:
+        if "search=" in url and timeout_s < 20:
+            clock.skip(timeout_s)
+            raise TemporaryError("timed out")
+
+    async def scene(node: PeerNode) -> None:
+        assert b"acme/minilm" in (await get(node, "/api/models?search=mini")).body
+
+    clock.delay = delay
+    play(tmp_path, hub, scene)
