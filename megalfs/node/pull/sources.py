@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence, Set
 from typing import TYPE_CHECKING
 
+from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.link import S3_SCHEME
 from megalfs.core.manifest import Manifest
 from megalfs.core.node_key import NodeKey
@@ -119,8 +120,9 @@ class BlobSources:
 
     @property
     def may_have_blob(self) -> bool:
-        """Whether there is an origin, an offer, a peer that is hashing it, or a source that has yet to answer."""
-        is_hashed = PeerAnswer.NOT_YET in self.offers.answers().values()
+        """Whether there is an origin, an offer, a peer hashing a large blob, or a source yet to answer."""
+        is_large = (self.size or 0) > BULK_BYTES_MAX
+        is_hashed = is_large and PeerAnswer.NOT_YET in self.offers.answers().values()
         return bool(self.origins or self.offers.offers() or self.is_asking or is_hashed)
 
     def plain(self) -> list[PlainSource]:
