@@ -408,12 +408,14 @@ class Others:
 
     def _part(self, wanted: _HubQuery, *, is_ours: bool) -> _Part:
         repo, is_open = repo_of(wanted.folder), (self.directory / wanted.folder / _OPEN).exists()
-        is_file = is_sha1(wanted.name) or (
-            wanted.is_git_id and not (self.directory / wanted.folder / wanted.name).exists()  # not an answer
-        )
-        may_read = is_ours if wanted.revision else is_open or (is_ours and is_file)
-        if may_read and not is_ours and is_file:
-            may_read = self._is_listed(wanted)
+        is_answer = not is_sha1(wanted.name) and (self.directory / wanted.folder / wanted.name).exists()
+        is_file = not is_answer and (wanted.is_git_id or is_sha1(wanted.name))
+        if wanted.revision:
+            may_read = is_ours
+        elif is_file:
+            may_read = is_ours or (is_open and self._is_listed(wanted))
+        else:
+            may_read = is_answer and is_open
         whole, last, content = (replace(wanted, offset=0), is_ours), self._last, None
         if repo is not None and may_read and not self._found.would_wait(repo):
             content = last[1] if wanted.offset and last and last[0] == whole else self._content(repo, wanted)
@@ -450,7 +452,7 @@ class Others:
             self._announce_files(found)
             return msgspec.msgpack.encode(replace(found, is_closed=self.is_closed(repo)))
         kept = self._kept(wanted.folder, wanted.name)
-        if kept is None and (wanted.is_git_id or is_sha1(wanted.name)):
+        if kept is None:
             return self._found.read_blob(repo, wanted.name, bytes_max=FILE_BYTES_MAX)
         return kept
 

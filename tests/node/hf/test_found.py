@@ -32,6 +32,7 @@ from megalfs.store.blobs import Store
 from megalfs.store.gc import collect
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.hf_found import FoundModels, cached_id, models_in
+from megalfs.store.ingest import publish_bytes
 from megalfs.store.root import Root
 
 WEIGHTS = Random(5).randbytes(700_000)
@@ -745,5 +746,25 @@ def test_a_ping_or_a_missing_answer_reads_no_files(tmp_path, upstream, secret, m
                 with pytest.raises(NotFoundError):
                     await asker.calls.ask(HostPort("127.0.0.1", ann.port), "hub", query, dict)
         assert not searched
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
+def test_an_unlisted_file_does_not_pass_for_a_public_answer(tmp_path, upstream, secret):
+    """Its git id has 64 digits, as the name of an answer does."""
+    fill_cache(tmp_path / "hub", "acme/minilm", upstream.add("acme/minilm", FILES))
+
+    async def scene(ann, ours, stranger):
+        await get(ann, "/acme/minilm/resolve/main/config.json")
+        publish_bytes(ann.store, b"inner")
+        others.Others(ann, ann.found).note_small(HfRepo.parse("acme/minilm"), "a" * 64, oid_of(b"inner"))
+        place, query = (
+            HostPort("127.0.0.1", ann.port),
+            {"folder": "models--acme--minilm", "name": "a" * 64, "offset": 0},
+        )
+        assert (await ours.calls.ask(place, "hub", query | {"is_git_id": True}, dict))["octets"] == b"inner"
+        for is_git_id in (False, True):
+            with pytest.raises(NotFoundError):
+                await stranger.calls.ask(place, "hub", query | {"is_git_id": is_git_id}, dict)
 
     play(tmp_path, upstream.url, secret, scene)
