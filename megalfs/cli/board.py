@@ -64,7 +64,7 @@ class Workspace:
         self._is_new = repos.discuss(self.repo.id) and not is_kept
 
     def _check_own_key(self, url: str) -> None:
-        """Refuses a URL that is meant for another identity. Even a list makes this root's node call the owner."""
+        """Refuses a URL that is meant for another identity. Even `list` would show our key to the owner."""
         if "@" not in url:
             return
         from megalfs.git.personas import own_key_in

@@ -36,7 +36,7 @@ def allow_many_files() -> None:
 
 
 def check_settings_files(context: Context, root: Root) -> None:
-    """Raises ConfigError if a guarded setting has its default only because its file of the last run is missing."""
+    """Raises ConfigError if the file that last set a guarded setting is missing, and nothing else sets it."""
     sources, last = context.settings_with_sources()[1], read_json(root.host / _SOURCES) or {}
     for name, path in product(GUARDED, config_files(context.environ)):
         if sources[name] == "default" and last.get(name) == str(path) and not path.exists():

@@ -52,7 +52,7 @@ class HookRunner:
         return "running" if location in self._pending else "", ""
 
     def left_behind(self, channel: Location) -> Hook | None:
-        """The hook for a channel's version that is pending under the main name, which once linked to the channel."""
+        """The main name's pending hook, if it is for a version of this channel."""
         directory, name = channel
         hook = self._pending.get((directory, without_channel(name)))
         if hook is None or hook.name == name or channel in self._pending:

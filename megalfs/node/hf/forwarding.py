@@ -92,6 +92,12 @@ async def forward_stream(request: web.Request, hub: Hub, must_end: Callable[[], 
         start_daemon(connection.close)  # it waits for a running read
 
 
+def next_link(request: web.Request, hub_url: str, reply: Reply) -> str:
+    """The `Link` header for a list's next page at this node; "" after the last page."""
+    path = next_page(hub_url, reply)
+    return f'<{request.scheme}://{request.host}{path}>; rel="next"' if path else ""
+
+
 def _response(request: web.Request, hub: Hub, reply: Reply, *, is_file: bool) -> web.Response:
     if is_file and request.method == "GET" and reply.status == 200:
         raise web.HTTPTemporaryRedirect(reply.url)  # a mirror without separate storage
@@ -100,8 +106,8 @@ def _response(request: web.Request, hub: Hub, reply: Reply, *, is_file: bool) ->
     }
     if location := reply.header("Location"):
         headers["location"] = urljoin(reply.url, location)
-    if following := next_page(hub.url, reply):
-        headers["link"] = f'<{request.scheme}://{request.host}{following}>; rel="next"'
+    if link := next_link(request, hub.url, reply):
+        headers["link"] = link
     if request.method == "HEAD" and (size := reply.header("Content-Length")):
         headers["content-length"] = size
     headers["cache-control"] = "no-store"

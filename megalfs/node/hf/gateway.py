@@ -44,7 +44,6 @@ from megalfs.net.hf import (
     HubRefusalError,
     HubStatusError,
     is_from_cache,
-    next_page,
 )
 from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
@@ -58,6 +57,7 @@ from megalfs.node.hf.forwarding import (
     forward,
     forward_file,
     forward_stream,
+    next_link,
 )
 from megalfs.node.hf.lists import FileLists
 from megalfs.node.hf.llama_cpp import chosen_gguf
@@ -721,8 +721,8 @@ def _answer(request: web.Request, hub_url: str, reply: Reply) -> web.Response:
         body = json.dumps(json.loads(body, object_hook=_without_xet)).encode()
     if is_from_cache(reply):
         headers[FROM_CACHE_HEADER] = "1"
-    if path := next_page(hub_url, reply):
-        headers["Link"] = f'<{request.scheme}://{request.host}{path}>; rel="next"'
+    if link := next_link(request, hub_url, reply):
+        headers["Link"] = link
     return web.Response(body=body, headers=headers, content_type="application/json")
 
 

@@ -201,7 +201,7 @@ class PullSet:
         await self._retry_skipped()
 
     async def _retry_skipped(self) -> None:
-        """Asks lost origins for a few distant files, and goes on if one arrives. Only some files may be broken."""
+        """Tries a sample of the skipped files at their origins. If one arrives, it tries the rest too."""
         while skipped := self._skipped[::-1]:
             self._skipped, self._lost = [], LostOrigins()
             sample = skipped[:: 1 + len(skipped) // PULLS_AT_ONCE]
@@ -456,8 +456,8 @@ class PullSet:
                     job.pull = joinable[oid] = Pull(self._node, request, named=partial(self._protect, job))
                     self._jobs.watch(job)
                 await job.pull.run()
-                job.done(await look_at(os.path.getsize, job.target), job.pull.tally())
-                if request is not None and job.pull.tally().bytes_origin:
+                job.done(await look_at(os.path.getsize, job.target), tally := job.pull.tally())
+                if request is not None and tally.bytes_origin:
                     self._lost.delivered(request)
                 self._notes += job.pull.notes
                 job.pull = None  # it holds some 20 kB, and a directory may have 100,000 files

@@ -122,8 +122,8 @@ class BlobSources:
     def may_have_blob(self) -> bool:
         """Whether there is an origin, an offer, a peer hashing a large blob, or a source yet to answer."""
         is_large = (self.size or 0) > BULK_BYTES_MAX
-        is_hashed = is_large and PeerAnswer.NOT_YET in self.offers.answers().values()
-        return bool(self.origins or self.offers.offers() or self.is_asking or is_hashed)
+        is_hashing = is_large and PeerAnswer.NOT_YET in self.offers.answers().values()
+        return bool(self.origins or self.offers.offers() or self.is_asking or is_hashing)
 
     def plain(self) -> list[PlainSource]:
         """The sources that may send the blob over HTTP, origins first."""
