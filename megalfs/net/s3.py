@@ -120,7 +120,7 @@ class Bucket(Struct, frozen=True):
         """
         with path.open("rb") as file, self._asked(str(oid)) as client:
             # The manifest goes first, since an uploader that finds the blob sends nothing.
-            client.put_object(**self._at(f"{oid}{MANIFEST_SUFFIX}"), Body=manifest)
+            self._write(f"{oid}{MANIFEST_SUFFIX}", manifest)
             client.upload_fileobj(
                 _UploadBody(file, oid, reached), **self._at(str(oid)), Config=_parts_of(size)
             )
@@ -176,13 +176,18 @@ class Bucket(Struct, frozen=True):
                 raise NotFoundError(f"{self.url}/{name} has more than {bytes_max} bytes")
             return bytes(answer["Body"].read())
 
+    def _write(self, name: str, content: bytes) -> None:
+        """Stores a whole object. An answer without an ETag may be a proxy's page, so it proves nothing."""
+        with self._asked(name) as client:
+            answer = client.put_object(**self._at(name), Body=content)
+            if "ETag" not in answer and self.size_of(name) != len(content):
+                raise KeyError("ETag")
+
     # --- names -------------------------------------------------------------------------------------------------
 
     def put_name(self, signed: SignedName) -> None:
         """Stores a name record, replacing the same key's previous record. Raises MegalfsError."""
-        name = f"{NAMES}/{signed.record.name}/{signed.key}"
-        with self._asked(name) as client:
-            client.put_object(**self._at(name), Body=signed.encode())
+        self._write(f"{NAMES}/{signed.record.name}/{signed.key}", signed.encode())
 
     def records(self, name: str, keys: Iterable[NodeKey]) -> list[bytes]:
         """The unparsed records of these keys for a name. If they have none, the records of some other keys.

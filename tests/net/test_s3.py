@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import parse_qs, unquote, urlsplit
 
 import pytest
@@ -352,3 +353,23 @@ def test_a_page_in_place_of_s3_is_temporary(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(_Requests, "do_HEAD", lambda request: request.wfile.write(page))
     with pytest.raises(TemporaryError, match="ContentLength"):
         Bucket(URL).find(OID, len(DATA))
+
+
+@pytest.mark.usefixtures("keys")
+@pytest.mark.parametrize("page", [b"", b'<?xml version="1.0"?><html><body>Please log in</body></html>'])
+def test_a_page_does_not_confirm_an_upload(monkeypatch, tmp_path, page):
+    monkeypatch.setattr(_Requests, "is_welcome", lambda request: request.answer(200, page))
+    (path := tmp_path / "data").write_bytes(DATA)
+    with pytest.raises(TemporaryError, match="ETag"):
+        Bucket(URL).put(OID, len(DATA), path, b"a manifest", reached=lambda _: None)
+    with pytest.raises(TemporaryError, match="ETag"):
+        Bucket(URL).put_name(Mock(key="key", encode=lambda: b"a record"))
+
+
+@pytest.mark.usefixtures("keys")
+def test_a_bucket_that_sends_no_etag_takes_an_upload(monkeypatch, tmp_path):
+    answer = _Requests.answer
+    monkeypatch.setattr(_Requests, "answer", lambda request, status, body, **_: answer(request, status, body))
+    (path := tmp_path / "data").write_bytes(DATA)
+    Bucket(URL).put(OID, len(DATA), path, b"a manifest", reached=lambda _: None)
+    assert Bucket(URL).has(OID, len(DATA))
