@@ -61,9 +61,15 @@ class MangoAccount(Struct, frozen=True):
     def contract(self, address: str) -> MangoContract:
         """A contract, reached through the node that `deploy` remembered, or else that of the settings."""
         path = self._chain_file(address)
-        return MangoContract(
-            self._node(decode_text(path.read_bytes()).strip() if path.exists() else None), address
-        )
+        with map_os_errors(f"cannot read {str(path)!r}"):
+            content = path.read_bytes() if path.exists() else b""
+        try:
+            chain = decode_text(content).strip()
+        except UnicodeDecodeError as error:
+            raise ConfigError(
+                f"{str(path)!r} is not UTF-8", hint="it holds an Ethereum node's URL"
+            ) from error
+        return MangoContract(self._node(chain), address)
 
     def _chain_file(self, address: str) -> Path:
         return self.root_path / "mango" / f"{address}.chain"

@@ -1,4 +1,4 @@
-"""mango refuses each history of a private repository, also from a clone."""
+"""What mango refuses before it asks a chain."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from megalfs.errors import PolicyError
+from megalfs.config import Settings
+from megalfs.errors import MegalfsError, PolicyError
 from megalfs.git.gitcmd import run_git
+from megalfs.git.mango.account import MangoAccount
 from megalfs.git.mango.contract import ContractState
 from megalfs.git.mango.local_repository import LocalRepository
 from megalfs.git.mango.push import MangoPush, RefUpdate
@@ -41,3 +43,11 @@ def test_a_repository_that_was_shared_while_empty_stays_private(tmp_path: Path) 
         with pytest.raises(PolicyError, match="this repository is private"):
             run(tip)
     assert run(unrelated) == {}
+
+
+@pytest.mark.parametrize("make", [Path.mkdir, lambda path: path.write_bytes(b"http://m\xfcnchen:8545")])
+def test_an_unreadable_chain_file_is_named(tmp_path, make):
+    (tmp_path / "mango").mkdir()
+    make(tmp_path / "mango" / "0x12.chain")
+    with pytest.raises(MegalfsError, match=r"0x12\.chain"):
+        MangoAccount(tmp_path, Settings(), {}, print).contract("0x12")
