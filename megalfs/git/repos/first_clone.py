@@ -8,7 +8,7 @@ bundles that the owner's signed state names are used.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -16,6 +16,10 @@ from megalfs.errors import StoreError
 
 ANCESTORS_MAX = 3  # git ls-remote, git remote-p2p, and a wrapper of the console script
 PREFIX = "refs/bundles/"
+_NO_HEAD = (
+    b"ref: refs/heads/.invalid\n"  # in a clone that has just begun, and in every repository with reftable
+)
+_SHA256_BUNDLE = b"# v3 git bundle\n@object-format=sha256\n"
 # A bundle has the full history of all branches, so it is not used with options that request less.
 _LESS = frozenset({"depth", "deepen-since", "deepen-not", "filter", "followtags"})
 
@@ -43,7 +47,7 @@ class FirstClone:
         return cls(path) if is_empty else None
 
     @contextmanager
-    def holding(self, bundles: Iterable[Path]) -> Iterator[None]:
+    def holding(self, bundles: Sequence[Path]) -> Iterator[None]:
         """Unpacks bundles in order, and keeps refs to their tips until the context exits.
 
         git checks the connectivity of these refs. If a bundle fails, git's protocol fetches the missing objects.
@@ -51,6 +55,8 @@ class FirstClone:
         from megalfs.git.gitcmd import run_git  # imports asyncio: 50 ms that other fetches save
 
         try:
+            with suppress(OSError):  # the fetch reports the cause
+                self._prepare_for(bundles[0])
             for index, path in enumerate(bundles):
                 # As in git's own clone, objects are not checked unless the user's settings require it.
                 run_git(
@@ -63,6 +69,22 @@ class FirstClone:
         with suppress(StoreError):  # git has set refs of its own by now
             names = run_git(self.repository, "for-each-ref", "--format=delete %(refname)", PREFIX)
             run_git(self.repository, "update-ref", "--stdin", stdin=names)
+
+    def _prepare_for(self, bundle: Path) -> None:
+        """Sets the object format of a clone, and creates its reftable. git does both only after the remote's answer.
+
+        Before git 2.44 such a clone looks like any empty repository, whose format must not change.
+        """
+        from megalfs.git.gitcmd import run_git
+
+        tables = self.repository / "reftable"
+        if tables.exists() or (self.repository / "HEAD").read_bytes() != _NO_HEAD:
+            return
+        with bundle.open("rb") as file:
+            if file.read(len(_SHA256_BUNDLE)) == _SHA256_BUNDLE:
+                run_git(self.repository, "config", "--local", "extensions.objectFormat", "sha256")
+        if run_git(self.repository, "rev-parse", "--show-ref-format") == b"reftable\n":
+            tables.mkdir()
 
 
 def is_new_clone(git_dir: str | None) -> bool:
