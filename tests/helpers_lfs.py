@@ -19,7 +19,7 @@ from typing import cast
 
 import processes
 import pytest
-from processes import Done, Megalfs, Running, wait_until
+from processes import Done, Megalfs, Running, may_be_bare, wait_until
 
 requires_git_lfs = pytest.mark.usefixtures("git_lfs")
 GIT_S_MAX = 120.0
@@ -77,7 +77,7 @@ class Person(Megalfs):
     ) -> Done:
         """Runs git and accepts any exit code."""
         done = subprocess.run(
-            [*self.prefix, "git", *map(str, argv)],
+            [*self.prefix, "git", *may_be_bare(cwd), *map(str, argv)],
             cwd=cwd or self.directory,
             env=self.environ | dict(environ or {}),
             stdin=subprocess.DEVNULL,

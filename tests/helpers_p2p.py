@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
-from processes import READY_S_MAX, Done, Megalfs, Running, wait_until
+from processes import READY_S_MAX, Done, Megalfs, Running, may_be_bare, wait_until
 
 from megalfs.cli.repo import repo_fields
 from megalfs.config import load
@@ -173,7 +173,7 @@ class P2pNode:
     ) -> Done:
         """Runs stock git."""
         done = subprocess.run(
-            ["git", *map(str, argv)], cwd=cwd or self.directory, env=self.git_environ | environ,
+            ["git", *may_be_bare(cwd), *map(str, argv)], cwd=cwd or self.directory, env=self.git_environ | environ,
             input=stdin.encode(), capture_output=True, timeout=120, check=False,
         )  # fmt: skip
         result = Done(done.returncode, done.stdout.decode(), done.stderr.decode())

@@ -245,3 +245,8 @@ def ask(
         return Reply(response.status, found, response.read())
     finally:
         connection.close()
+
+
+def may_be_bare(cwd: Path | None) -> tuple[str, ...]:
+    """The arguments that git 3 needs if it runs in a bare repository."""
+    return ("-c", "safe.bareRepository=all") if cwd and Path(cwd, "HEAD").is_file() else ()

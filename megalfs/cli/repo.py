@@ -302,26 +302,25 @@ def _share(context: Context, path: Path) -> int:
 
 def _check_persona(context: Context, path: Path) -> Path | None:
     """A persona shares only its own commits, and those that it cloned. Returns the git directory to bind."""
-    from megalfs.git.repos.origin import CurrentRepo
-    from megalfs.git.repos.shared import shared_refs
+    from megalfs.git.repos.shared import git_dir_of, shared_refs
 
-    if context.args.persona and path.is_dir() and (tree := CurrentRepo.find(path)) is not None:
+    if context.args.persona:
         from megalfs.git.personas import Persona
 
-        persona = Persona(context.root_path)
+        persona, git_dir = Persona(context.root_path), git_dir_of(path)
         with _open(context, create=True) as repos:
             states = [signed.state for repo in repos.all() for signed in repos.states.newest(repo.id)]
         public = [oid for state in states for oid in state.refs.values()]
         try:
-            persona.check_commits(tree.git_dir, shared_refs(tree.git_dir).values(), public)
+            persona.check_commits(git_dir, shared_refs(git_dir).values(), public)
         except PolicyError as error:
-            if not persona.is_bound(tree.git_dir):  # the suggested rebase must use the persona's name
+            if not persona.is_bound(git_dir):  # the suggested rebase must use the persona's name
                 error.hint = (
                     f"to give this repository to {persona.name}, type in it:"
                     f" git config --add include.path {shlex.quote(str(persona.gitconfig))}; {error.hint}"
                 )
             raise
-        return tree.git_dir
+        return git_dir
     return None
 
 

@@ -48,6 +48,8 @@ _SAFE: tuple[Setting, ...] = (
     ("protocol.file.allow", "always"),  # ... except this root's bundles and repositories
     ("core.fsmonitor", "false"),
     ("core.hooksPath", "/dev/null"),
+    ("safe.bareRepository", "all"),  # git 3 would not open our copies
+    ("init.defaultRefFormat", "files"),  # an older git may run in the same root
     ("init.defaultBranch", "main"),
     ("advice.detachedHead", "false"),
     *((f"{command}.fsck.{message}", "ignore") for command in ("fetch", "receive") for message in OLD_HISTORY),

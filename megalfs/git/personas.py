@@ -198,9 +198,9 @@ def choose_persona(home: Path, words: Sequence[str], paths: Sequence[Path] = ())
                 return persona
     if own := Persona.at(home):
         return own
-    here = persona_of(Path())
+    here = persona_of(Path()) or _of_bare(home, Path())
     directories = {path if path.is_dir() else path.parent for path in paths}
-    owners = {persona_of(each) or here for each in directories}
+    owners = {persona_of(each) or _of_bare(home, each) or here for each in directories}
     if len(owners) > 1:
         raise UsageError(
             "these paths belong to different identities", hint="type one command for each persona's clone"
@@ -218,6 +218,16 @@ def persona_of(directory: Path) -> Persona | None:
                 root = git_as_user(f"--git-dir={git_dir}", "config", ROOT_KEY)
                 return Persona.at(Path(os.fsdecode(root).removesuffix("\n")))
     return None
+
+
+def _of_bare(home: Path, directory: Path) -> Persona | None:
+    """The persona of a bare repository that git does not discover, because of `safe.bareRepository`.
+
+    A stranger's commit may have written that repository. So it can choose only among the user's own personas.
+    """
+    if not os.path.isfile(directory / "HEAD"):  # noqa: PTH113 - never raises
+        return None
+    return next((each for each in all_personas(home) if each.is_bound(directory)), None)
 
 
 def _check_git() -> None:

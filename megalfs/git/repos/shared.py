@@ -60,7 +60,7 @@ def add_repository(
     """
     check_git()
     check_description(description)
-    git_dir = _git_dir(path)
+    git_dir = git_dir_of(path)
     known = repos.at(git_dir)
     root = known.root if known else _root_of(git_dir)
     repo_id = RepoId.of(root, own)
@@ -251,7 +251,8 @@ def head_of(git_dir: Path) -> str:
     return DEFAULT_BRANCH
 
 
-def _git_dir(path: Path) -> Path:
+def git_dir_of(path: Path) -> Path:
+    """The git directory that sharing a path means. Raises NotFoundError or UsageError."""
     if not path.is_dir():
         raise NotFoundError(f"no such directory: {str(path)!r}")
     found = run_git(

@@ -63,7 +63,7 @@ def test_only_the_commits_that_git_sends_meet_locks(
     shared = commit("base", "old")
     run("init", "-q", "--bare", "--template=", "remote.git")
     theirs = commit("main", "unfetched", "base") + "reset refs/heads/topic\nfrom refs/heads/base\n"
-    run("-C", "remote.git", "fast-import", given=shared + theirs)
+    run("--git-dir=remote.git", "fast-import", given=shared + theirs)
     run("fast-import", given=shared + "".join(commit(name, name, "base") for name in BRANCHES))
     monkeypatch.setattr(lfs_agent_push, "_read", lambda _: f"git push {words} ".replace(" ", "\0"))
     settings = LfsSettings({**SETTINGS, "remote.origin.url": ["./remote.git"]})

@@ -29,6 +29,7 @@ from megalfs.store.root import Root
 def git(path: Path, script: str) -> str:
     """Runs a shell script with git commands in a repository, and returns its output."""
     environ = {"PATH": os.environ["PATH"], "HOME": str(path), "GIT_CONFIG_NOSYSTEM": "1", **AUTHOR}
+    environ["GIT_CONFIG_PARAMETERS"] = "'safe.bareRepository=all'"
     done = subprocess.run(
         ["bash", "-euc", script], cwd=path, env=environ, capture_output=True, timeout=120, check=False
     )
@@ -171,7 +172,7 @@ def test_reftable(work: Path, publish: Publish) -> None:
     """Refs are in one file that only git reads. `git init` will use this format from version 3.0 on."""
     if "migrate" not in git(work, "git refs -h 2>&1 || true"):
         pytest.skip("reftable needs git 2.46 or newer")
-    git(work, "git refs migrate --ref-format=reftable; git branch 'it/is'")
+    git(work, "[ -d .git/reftable ] || git refs migrate --ref-format=reftable; git branch 'it/is'")
     copy = publish(work)
     place, before = place_to_clone(work / ".git"), refs_stamp(work / ".git")
     git(work, "git switch -qc trial")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -32,8 +33,8 @@ class Trio:
         return target, done.err
 
 
-def big_repository(owner: P2pNode) -> Path:
-    path = owner.repository("big")
+def big_repository(owner: P2pNode, names: str = "sha1") -> Path:
+    path = owner.repository("big", names=names)
     owner.git("config", "core.compression", "0", cwd=path)  # random bytes do not shrink
     (path / "big.bin").write_bytes(Random(1).randbytes(BIG_BYTES))
     owner.commit(path, "some.txt", "x")
@@ -42,10 +43,16 @@ def big_repository(owner: P2pNode) -> Path:
 
 @pytest.fixture
 def trio(tmp_path: Path) -> Iterator[Trio]:
+    with running_trio(tmp_path, "sha1") as made:
+        yield made
+
+
+@contextmanager
+def running_trio(tmp_path: Path, names: str) -> Iterator[Trio]:
     owner = P2pNode(tmp_path / "owner", MEGALFS_SYNC_INTERVAL_S="3600").start()
     keeper, client = P2pNode(tmp_path / "keeper"), P2pNode(tmp_path / "client")
     try:
-        path = big_repository(owner)
+        path = big_repository(owner, names)
         owner.share(path)
         keeper.start("--bootstrap-node", owner.bootstrap)
         keeper.until("big", here=True)

@@ -90,7 +90,7 @@ def test_the_object_list_has_all_reachable_objects_and_is_paged(node: P2pNode) -
 
 def test_a_client_rebuilds_the_repository_from_objects_alone(node: P2pNode) -> None:
     rebuilt = node.directory / "rebuilt.git"
-    node.git("init", "-q", "--bare", rebuilt)
+    node.git("init", "-q", "--bare", "--object-format=sha1", rebuilt)
     for name in listed(node, "/v1/tiny/objects")["objects"]:  # type: ignore[attr-defined]
         status, content = get(node, f"/v1/object/{name}")
         assert status == 200
@@ -128,9 +128,13 @@ def test_the_pack_passes_index_pack(node: P2pNode) -> None:
     status, pack = get(node, "/v1/tiny/objects", Accept="application/x-git-pack")
     assert status == 200
     target = node.directory / "packed.git"
-    node.git("init", "-q", "--bare", target)
+    node.git("init", "-q", "--bare", "--object-format=sha1", target)
     done = subprocess.run(
-        ["git", "index-pack", "--strict", "--stdin"], input=pack, cwd=target, capture_output=True, check=True
+        ["git", "--git-dir=.", "index-pack", "--strict", "--stdin"],
+        input=pack,
+        cwd=target,
+        capture_output=True,
+        check=True,
     )
     assert done.stdout.startswith(b"pack\t")
     names = node.git("cat-file", "--batch-all-objects", "--batch-check=%(objectname)", cwd=target).out.split()
