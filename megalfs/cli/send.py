@@ -66,14 +66,18 @@ def _temporary_store() -> Iterator[Store]:
 
 
 def _send(context: Context) -> int:
+    import logging
+
     from megalfs.cli.progress import ProgressBar
     from megalfs.cli.running import run_until_signal
+    from megalfs.node import watch
     from megalfs.node.api import unless_stopped
     from megalfs.node.handoff.sender import SendingNode
     from megalfs.node.handoff.settings import check_can_meet
 
     ui, settings = context.ui, context.settings()
     check_can_meet(settings)
+    watch.log.setLevel(logging.ERROR)  # its advice, to publish a changed file, would make that file public
     with _temporary_store() as store, ExitStack() as stack:
         sent = _hash(context, store)
         what = (

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 import pytest
 from gateways import behind_gateway, capture
 from machines import Lan, lan
-from processes import wait_until
+from processes import Running, wait_until
 
 __all__ = ["lan"]
 
@@ -63,3 +64,29 @@ def test_send_fails_if_the_receiver_cannot_write_to_stdout(new_node, fault) -> N
             assert stalled.read(1)
             assert "Fatal" not in receiver.stop().err
     assert "the receiver gave up" in sender.wait().err
+
+
+def start_sending(new_node, path: Path) -> tuple[Running, list[str]]:
+    """A sender, and the arguments that receive from it."""
+    flags = ["--tracker", f"http://{new_node('relay').serve('tracker').address}"]
+    sender = new_node("ann").start("send", path, *flags)
+    wait_until(lambda: "\n" in sender.out, "the code")
+    return sender, ["receive", sender.out.strip(), *flags]
+
+
+def test_a_file_that_was_touched_is_still_sent(new_node, tmp_path: Path) -> None:
+    (film := tmp_path / "film").write_bytes(os.urandom(3_000_000))
+    sender, receive = start_sending(new_node, film)
+    os.utime(film, (1, 1))
+    new_node("bob").ok(*receive, "-o", tmp_path / "got")
+    assert (tmp_path / "got").read_bytes() == film.read_bytes()
+    assert sender.wait().code == 0
+
+
+def test_the_sender_names_a_file_that_has_changed(new_node, tmp_path: Path) -> None:
+    (film := tmp_path / "film").write_bytes(os.urandom(3_000_000))
+    sender, receive = start_sending(new_node, film)
+    film.write_bytes(os.urandom(3_000_000))
+    assert new_node("bob").run(*receive, "--wait-peers", "4").code != 0
+    assert f"{str(film)!r} has changed" in sender.wait().err
+    assert "megalfs publish" not in sender.err

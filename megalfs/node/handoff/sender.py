@@ -31,6 +31,7 @@ from megalfs.node.handoff.protocol import (
 from megalfs.node.handoff.settings import isolated
 from megalfs.node.node import PeerNode
 from megalfs.node.tracker_check import tracker_warnings
+from megalfs.store.state import FileState, state_of
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
@@ -48,6 +49,7 @@ LAST_ANSWER_S = 0.3  # lets the last answer leave before the connection closes
 EXCHANGES_MAX = 16
 NUMBER_TRIES = 5
 NEW_CODE = "megalfs send makes a new code"
+_FAULTS = {FileState.MISSING: "is gone", FileState.UNREADABLE: "is not readable"}
 
 
 class SendingNode(PeerNode):
@@ -89,6 +91,7 @@ class SendingNode(PeerNode):
             listen or HostPort(host, 0), http=http_server, ports=None if listen else PULL_PORTS[1:]
         )
         self.is_ready = True
+        self.look_after_files()
         if settings.discover:
             self.neighbours.announce(host, self.port)
         warnings = await tracker_warnings(self, trackers)
@@ -171,7 +174,7 @@ class SendingNode(PeerNode):
             self._receiver = None
             self.swarms.close()
         elif report.state == "failed":
-            self._end(TemporaryError("the receiver gave up before the transfer was complete", hint=NEW_CODE))
+            self._end(TemporaryError(await asyncio.to_thread(self._why_failed), hint=NEW_CODE))
         else:
             name, total = self._sent.link.name or "", self._sent.bytes_total
             done = min(report.bytes_verified, total)
@@ -181,3 +184,11 @@ class SendingNode(PeerNode):
             if report.state == "done":
                 self._end(None)
         return report
+
+    def _why_failed(self) -> str:
+        """Names a file that can no longer be sent, if there is one. Blocks."""
+        text = "the receiver gave up before the transfer was complete"
+        for blob in self.store.blobs():
+            if blob.places and (state := state_of(blob)) is not FileState.WHOLE:
+                return f"{text}: {str(blob.places[0].path)!r} {_FAULTS.get(state, 'has changed')}"
+        return text
