@@ -27,7 +27,7 @@ from megalfs.node.handoff.protocol import (
     SendOpen,
     receiver_proof,
 )
-from megalfs.node.handoff.receiver import receive
+from megalfs.node.handoff.receiver import _open, _Search, receive
 from megalfs.node.handoff.sender import SendingNode
 from megalfs.node.node import PeerNode
 from megalfs.node.pull.request import PullOptions
@@ -142,3 +142,24 @@ def test_codes_as_people_type_them() -> None:
     for text in ("4821-gitar-lemon-river", "4821-guitar-lemon", "guitar-lemon-river-zoo", "-"):
         with pytest.raises(UsageError):
             SendCode.parse(text)
+
+
+@pytest.mark.parametrize("step", ["dial", "call"])
+def test_a_sender_that_was_away_is_asked_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    async def main() -> None:
+        async with sending(tmp_path) as (sender, _, _), running(tmp_path / "bob") as bob:
+
+            async def fail_once(*_: object) -> None:
+                monkeypatch.setattr(owner, name, real)
+                raise TemporaryError("it does not answer")
+
+            owner, name = (bob.hub, "connect") if step == "dial" else (bob.calls, "ask")
+            real = getattr(owner, name)
+            monkeypatch.setattr(owner, name, fail_once)
+            search = _Search(bob, sender.code)
+            search._add([place(sender)])
+            assert (await _open(bob, *await search.run((), 20))).name == "plan"
+
+    asyncio.run(main())

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from megalfs.store.blobs import Store
 
 INTERVAL_S = 0.25
+RETRY_S = 1.0
 REPORT_S_MAX = 5.0
 # After these, another attempt with the same code would fail too.
 _SENDER_ERRORS = (TemporaryError, IntegrityError, NotFoundError)
@@ -90,7 +91,7 @@ class _Search:
         self._node = node
         self._code = code
         self._asked: set[HostPort] = set()
-        self._keys: set[bytes] = set()
+        self._places: dict[bytes, HostPort] = {}  # by key
         self._errors: dict[str, str] = {}
         self._found: asyncio.Queue[tuple[HostPort, bytes]] = asyncio.Queue()
         self._tasks = Tasks()
@@ -133,20 +134,25 @@ class _Search:
     def _add(self, places: Sequence[HostPort]) -> None:
         for place in set(places) - self._asked:
             self._asked.add(place)
-            self._tasks.start(self._begin(place))
+            self._tasks.start(self._keep_asking(place))
+
+    async def _keep_asking(self, place: HostPort) -> None:
+        """Asks until the candidate answers. The sender may be asleep, or reconnecting to its relay."""
+        with suppress(MegalfsError):  # most nodes of a LAN are not the sender
+            while True:
+                with suppress(TemporaryError):
+                    await self._begin(place)
+                    return
+                await asyncio.sleep(RETRY_S)
 
     async def _begin(self, place: HostPort) -> None:
         node = self._node
-        with suppress(MegalfsError):  # most nodes of a LAN are not the sender
-            key = (await node.hub.connect(place.host, place.port)).key
-            if key.raw in self._keys:
-                return  # a second exchange, by another address, would replace the sender's first secret
-            self._keys.add(key.raw)
-            exchange = KeyExchange(self._code, key, node.key.public, is_sender=False)
-            answer = await node.calls.ask(
-                place, BEGIN, SendBegin(self._code.number, exchange.message), SendBegin
-            )
-            self._found.put_nowait((place, exchange.finish(answer.message)))
+        key = (await node.hub.connect(place.host, place.port)).key
+        if self._places.setdefault(key.raw, place) != place:
+            return  # a second exchange, by another address, would replace the sender's first secret
+        exchange = KeyExchange(self._code, key, node.key.public, is_sender=False)
+        answer = await node.calls.ask(place, BEGIN, SendBegin(self._code.number, exchange.message), SendBegin)
+        self._found.put_nowait((place, exchange.finish(answer.message)))
 
 
 async def _open(node: PeerNode, place: HostPort, secret: bytes) -> Link:
