@@ -90,3 +90,14 @@ def test_the_sender_names_a_file_that_has_changed(new_node, tmp_path: Path) -> N
     assert new_node("bob").run(*receive, "--wait-peers", "4").code != 0
     assert f"{str(film)!r} has changed" in sender.wait().err
     assert "megalfs publish" not in sender.err
+
+
+def test_the_receiver_learns_that_its_code_is_used_up(new_node, tmp_path: Path) -> None:
+    for name in ("photos/new", "photos/old", "got/old"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+    sender, receive = start_sending(new_node, tmp_path / "photos")
+    hint = new_node("bob").run(*receive, "-o", tmp_path / "got").err.splitlines()[-1]
+    assert sender.wait().code == 5
+    assert "--force" in hint
+    assert "a new code" in hint

@@ -200,6 +200,9 @@ async def _pull(
         state = "declined" if is_local and not pulls.snapshot().bytes_fetched else "failed"
         if state == "failed" and isinstance(error, SpaceError):
             error.hint = "free some space, and ask the sender for a new code"
+        elif state == "failed" and isinstance(error, MegalfsError):
+            advice = f"{error.hint}; " if is_local and error.hint else ""
+            error.hint = f"{advice}the code is used up: ask the sender for a new code"
         raise
     finally:
         await reporting.close()
