@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -58,11 +59,19 @@ def _temporary_store() -> Iterator[Store]:
     from megalfs.store.blobs import Store
     from megalfs.store.root import Root
 
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:  # nohup ignores it
+        signal.signal(signal.SIGHUP, _hang_up)
     with (
         tempfile.TemporaryDirectory(prefix="megalfs-") as name,
         Store(Root.open(Path(name), create=True)) as store,
     ):
         yield store
+
+
+def _hang_up(*_: object) -> None:
+    """Ends the command in order when its terminal closes. Nothing would remove the temporary files later."""
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # both the shell and the kernel send one
+    signal.raise_signal(signal.SIGTERM)
 
 
 def _send(context: Context) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from pathlib import Path
 
 import pytest
@@ -101,3 +102,17 @@ def test_the_receiver_learns_that_its_code_is_used_up(new_node, tmp_path: Path) 
     assert sender.wait().code == 5
     assert "--force" in hint
     assert "a new code" in hint
+
+
+def test_a_closed_terminal_leaves_no_copy_of_stdin(new_node, tmp_path: Path) -> None:
+    ann = new_node("ann")
+    (temporary := tmp_path / "temporary").mkdir()
+    (ann.directory / "dump").write_text("dear diary")
+    ann.environ["TMPDIR"] = str(temporary)
+    ann.prefix = ["env", "--default-signal=HUP", "sh", "-c", 'exec "$@" <"$0"', str(ann.directory / "dump")]
+    sender = ann.start("send", "-", "--tracker", f"http://{new_node('relay').serve('tracker').address}")
+    wait_until(lambda: "\n" in sender.out, "the code")
+    assert list(temporary.rglob("stdin"))
+    sender.process.send_signal(signal.SIGHUP)
+    assert sender.wait().code != 0
+    assert not list(temporary.iterdir())
