@@ -169,7 +169,8 @@ class NostrConnection:
             reason = " ".join(str(each) for each in answer[3:])[:200]
             if answer[2] or reason.startswith("duplicate:"):
                 return ""
-            _check_login(answer[3:])
+            if not reason.startswith("restricted"):  # it may still take the events of other authors
+                _check_login(answer[3:])
             if not reason.startswith(LATER):
                 break
             if pause_s is None:

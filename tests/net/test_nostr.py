@@ -185,6 +185,7 @@ def test_an_event_is_delivered_only_when_the_relay_confirms_it(monkeypatch: pyte
     assert not asyncio.run(publish(SLOW, SLOW, TAKEN))
     assert not asyncio.run(publish((False, "duplicate: have it")))
     assert asyncio.run(publish((False, "blocked: not here"))) == "blocked: not here"
+    assert asyncio.run(publish((False, "restricted: not a member"))) == "restricted: not a member"
     with pytest.raises(TemporaryError, match="slow down"):
         asyncio.run(publish(SLOW, SLOW, SLOW))
     with pytest.raises(NotAuthorisedError, match="log in"):
