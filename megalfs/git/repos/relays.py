@@ -145,16 +145,20 @@ class RelaySync:
 
     async def _take(self, relay: RepoRelay, repo: Repo, notes: RepoNotes, there: Sequence[Note]) -> None:
         """Stores the relay's notes. Starts a fetch if the owner has announced a new commit."""
+        events = [note.encode() for note in there]
         try:
-            came = await asyncio.to_thread(notes.take, [note.encode() for note in there])
-            if came:
-                log.info("received %d notes of %s from %s", came, repo.name, relay.url)
-            states = await asyncio.to_thread(self._repos.states.newest, repo.id)
+            came = await asyncio.to_thread(notes.take, events)
             commit = last_update(there, repo.creator)
-            if repo.is_followed and commit and states and commit not in states[0].state.refs.values():
-                self._tasks.start(self._fetch(repo))
-        except PolicyError as error:
+        except (PolicyError, UsageError) as error:  # any author can write one, so it must not hide the others
             log.warning("the relay %s sent a forged event: %s", relay.url, error)
+            there = await asyncio.to_thread(_verified, events)
+            came = await asyncio.to_thread(notes.take, [note.encode() for note in there])
+            commit = last_update(there, repo.creator)
+        if came:
+            log.info("received %d notes of %s from %s", came, repo.name, relay.url)
+        states = await asyncio.to_thread(self._repos.states.newest, repo.id)
+        if repo.is_followed and commit and states and commit not in states[0].state.refs.values():
+            self._tasks.start(self._fetch(repo))
 
     async def _fetch(self, repo: Repo) -> None:
         try:
@@ -217,6 +221,14 @@ class RelaySync:
         except UsageError as error:
             log.info("%s has too many branches and tags for Nostr: %s", repo.name, error)
             return []
+
+
+def _verified(events: Iterable[bytes]) -> list[Note]:
+    found = []
+    for event in events:
+        with suppress(PolicyError, UsageError):
+            found.append(Note.parse(event))
+    return found
 
 
 def _branch_tags(state: RepoState) -> tuple[Tag, ...]:

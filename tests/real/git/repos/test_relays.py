@@ -150,3 +150,18 @@ def test_a_patch_whose_commits_are_on_a_server(ann: P2pNode, bob: P2pNode, relay
         111, "", ["k", "tiny"], ["t", "fork"], ["a", "issue"], fork, ["c", tip[:7]], ["i", "In a fork"]
     )
     wait_until(lambda: "In a fork" in ann.megalfs.ok("issue", cwd=work).out, "Ann has it")
+
+
+def test_an_invalid_event_hides_no_other(ann: P2pNode, relay: Relay) -> None:
+    """Another client has copied the tag that binds Ann's Nostr key to her node. Relays do not check that tag."""
+    work = ann.repository()
+    ann.share(work)
+    ann.start()
+    ann.megalfs.ok("repo", "relay", "add", relay.url, cwd=work)
+    ann.megalfs.ok("issue", "new", "-m", "Crash", cwd=work)
+    wait_until(lambda: bool(relay.events(kinds=[1621])), "the issue is on the relay")
+    (issue,) = relay.events(kinds=[1621])
+    relay.write(1621, "With her tags", *issue["tags"])
+    relay.write(1111, "Here too", ["E", issue["id"]], ["K", "1621"])
+    wait_until(lambda: "Here too" in ann.megalfs.ok("issue", "--json", cwd=work).out, "the comment arrives")
+    assert len(ann.megalfs.ok("issue", "--json", cwd=work).records) == 1
