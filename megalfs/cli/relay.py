@@ -48,7 +48,7 @@ def _add(context: Context) -> int:
         return _add_dht(context)
     if url.startswith(BRIDGE_SCHEMES):
         return _add_bridge(context, url)
-    if urlsplit(url).scheme not in {"ws", "wss"} or not urlsplit(url).hostname:
+    if not _is_nostr_url(url):
         raise UsageError(f"not the URL of a relay: {url!r}", hint="wss://HOST")
     with Workspace.opened(context) as workspace:
         workspace.repos.put_relay(RepoRelay(workspace.repo.id, url, context.args.kind_111))
@@ -61,6 +61,13 @@ def _add(context: Context) -> int:
                 context.ui.warn("Nostr clients support only SHA-1 commits: branches are not published")
     context.ui.answer({"repo": str(workspace.repo.id), "url": url}, f"{workspace.repo.name} {url}")
     return 0
+
+
+def _is_nostr_url(url: str) -> bool:
+    with suppress(ValueError):  # a malformed host or port
+        parts = urlsplit(url)
+        return parts.scheme in {"ws", "wss"} and bool(parts.hostname) and parts.port != 0
+    return False
 
 
 def _add_dht(context: Context) -> int:

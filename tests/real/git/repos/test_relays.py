@@ -165,3 +165,9 @@ def test_an_invalid_event_hides_no_other(ann: P2pNode, relay: Relay) -> None:
     relay.write(1111, "Here too", ["E", issue["id"]], ["K", "1621"])
     wait_until(lambda: "Here too" in ann.megalfs.ok("issue", "--json", cwd=work).out, "the comment arrives")
     assert len(ann.megalfs.ok("issue", "--json", cwd=work).records) == 1
+
+
+@pytest.mark.parametrize("url", ["ws://[::1", "ws://127.0.0.1:70000"])
+def test_a_malformed_url_is_refused(ann: P2pNode, url: str) -> None:
+    ann.share(work := ann.repository())
+    assert ann.megalfs.run("repo", "relay", "add", url, cwd=work).code == 2
