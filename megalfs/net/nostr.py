@@ -61,9 +61,11 @@ async def connect_relay(url: str) -> AsyncIterator[NostrConnection]:
     trace.on_request_redirect.append(refuse)
     try:
         async with (
+            asyncio.timeout(2 * ANSWER_S_MAX) as handshake,  # a new circuit of Tor is slow
             aiohttp.ClientSession(connector=socks.connector(), trace_configs=[trace]) as session,
             session.ws_connect(url, max_msg_size=MESSAGE_BYTES_MAX, heartbeat=HEARTBEAT_S) as socket,
         ):
+            handshake.reschedule(None)
             connection = NostrConnection(socket)
             hearing = asyncio.create_task(connection.hear())
             try:

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from socket import create_server
 from typing import Any
 
 import pytest
@@ -200,3 +201,14 @@ def test_a_relay_that_requires_a_login_is_reported() -> None:
 
     with pytest.raises(NotAuthorisedError, match="members only"):
         asyncio.run(run())
+
+
+def test_a_relay_that_never_answers_is_given_up(monkeypatch):
+    monkeypatch.setattr(nostr, "ANSWER_S_MAX", 0.05)
+
+    async def run(port):
+        async with asyncio.timeout(30), connect_relay(f"ws://127.0.0.1:{port}"):
+            pass
+
+    with create_server(("127.0.0.1", 0)) as silent, pytest.raises(TemporaryError, match="does not answer"):
+        asyncio.run(run(silent.getsockname()[1]))
