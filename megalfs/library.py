@@ -349,8 +349,8 @@ def publish(
     Raises:
         MegalfsError: there is nothing to publish, or it cannot be read.
     """
-    place = Path(path)
-    total, hashed, current = _size_of(place, listed(exclude), root), 0, place.name
+    place, patterns = Path(path), listed(exclude)
+    total, hashed, current = _size_of(place, patterns, root), 0, place.name
 
     def begin(file: str) -> None:
         nonlocal current
@@ -372,7 +372,7 @@ def publish(
             progress=add,
             at=begin,
             readers=_readers(_keys(listed(reader, readers), root)),
-            exclude=listed(exclude),
+            exclude=patterns,
         )
 
 

@@ -32,3 +32,9 @@ def test_an_unpublished_path_does_not_refuse_its_directory(tmp_path: Path) -> No
     os.mkfifo(tmp_path / "run" / "sockets" / "fifo")
     megalfs.unpublish(tmp_path / "run" / "sockets")
     assert megalfs.publish(tmp_path / "run").files == 1
+
+
+def test_exclude_may_be_a_generator(tmp_path: Path) -> None:
+    (tmp_path / "run" / "private.log").write_text("p")
+    published = megalfs.publish(tmp_path / "run", exclude=(f"*.{end}" for end in ["log"]))
+    assert (published.files, published.left_out) == (1, 1)
