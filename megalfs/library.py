@@ -20,6 +20,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
 
+from msgspec.structs import replace
+
 from megalfs.config import KEYS, Settings, load, parse_duration, proxies, root_path
 from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.link import Link
@@ -350,6 +352,7 @@ def publish(
         MegalfsError: there is nothing to publish, or it cannot be read.
     """
     place, patterns = Path(path), listed(exclude)
+    absolute = one_spelling(place)  # the program may change its directory before `unpublish`
     total, hashed, current = _size_of(place, patterns, root), 0, place.name
 
     def begin(file: str) -> None:
@@ -363,7 +366,7 @@ def publish(
             on_progress(Snapshot(name=current, phase="hashing", bytes_total=total, bytes_verified=hashed))
 
     with _store(root) as store:
-        return publish_link(
+        published = publish_link(
             store,
             place,
             name=name,
@@ -374,6 +377,7 @@ def publish(
             readers=_readers(_keys(listed(reader, readers), root)),
             exclude=patterns,
         )
+    return replace(published, path=absolute)
 
 
 def _size_of(path: Path, exclude: Sequence[str], root: str | os.PathLike[str] | None) -> int:

@@ -38,3 +38,14 @@ def test_exclude_may_be_a_generator(tmp_path: Path) -> None:
     (tmp_path / "run" / "private.log").write_text("p")
     published = megalfs.publish(tmp_path / "run", exclude=(f"*.{end}" for end in ["log"]))
     assert (published.files, published.left_out) == (1, 1)
+
+
+def test_a_result_is_unpublished_from_another_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path / "run")
+    first = megalfs.publish("w")
+    monkeypatch.chdir(tmp_path)
+    Path("w").write_text("another")
+    megalfs.publish("w")
+    assert megalfs.unpublish(first) == [tmp_path / "run" / "w"]
