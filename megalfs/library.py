@@ -29,6 +29,7 @@ from megalfs.core.sources import Sources
 from megalfs.core.tally import Snapshot
 from megalfs.errors import CancelledByUserError, ConfigError, NotFoundError, UsageError
 from megalfs.formats.hostport import HostPort
+from megalfs.formats.ids import Oid
 from megalfs.formats.profile import Profile
 from megalfs.node.control import SeedOptions, close_unpublished, hand_over
 from megalfs.node.event_loop import EventLoop, run_apart, run_loop
@@ -63,7 +64,7 @@ __all__ = [
 P = ParamSpec("P")
 T = TypeVar("T")
 Texts = str | Iterable[str]
-PullTarget = str | os.PathLike[str] | Link | PublishedLink
+PullTarget = str | os.PathLike[str] | Link | Oid | PublishedLink
 Progress = Callable[[Snapshot], None]
 
 log = logging.getLogger(__name__)
@@ -277,7 +278,7 @@ def _hub_access(settings: Settings, include: Texts, exclude: Texts) -> HfAccess:
 def _targets(target: PullTarget | Iterable[PullTarget]) -> list[str]:
     if isinstance(target, PublishedLink):
         target = target.link
-    if isinstance(target, Link):
+    if isinstance(target, Link | Oid):
         return [str(target)]
     if isinstance(target, str | os.PathLike):
         return [os.fspath(target)]

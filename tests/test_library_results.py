@@ -49,3 +49,9 @@ def test_a_result_is_unpublished_from_another_directory(
     Path("w").write_text("another")
     megalfs.publish("w")
     assert megalfs.unpublish(first) == [tmp_path / "run" / "w"]
+
+
+def test_the_oid_of_a_result_is_pulled(tmp_path: Path) -> None:
+    published = megalfs.publish(tmp_path / "run" / "w")
+    megalfs.pull(published.oid, tmp_path / "got", share=False, discover=False)
+    assert (tmp_path / "got").read_text() == "w"
