@@ -115,7 +115,13 @@ def _store(root: str | os.PathLike[str] | None) -> Store:
 
 
 def _root_path(root: str | os.PathLike[str] | None) -> Path:
-    return root_path(os.environ) if root is None else Path(root)
+    return root_path(os.environ) if root is None else _path(root)
+
+
+def _path(path: str | os.PathLike[str]) -> Path:
+    """Expands `~`, as the shell does for a command, unless the path exists as it is written."""
+    expanded = os.path.expanduser(path)  # noqa: PTH111 - that of Path raises for an unknown user
+    return Path(path if expanded == os.fspath(path) or os.path.lexists(path) else expanded)
 
 
 def _post(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
@@ -248,7 +254,7 @@ async def pull_async(
         limit_up=limit_up, limit_down=limit_down, trackers=listed(tracker) or None,
     )  # fmt: skip
     options = PullOptions(
-        dest=None if dest is None else Path(dest),
+        dest=None if dest is None else _path(dest),
         is_dest_directory=dest is not None and os.fspath(dest).endswith(os.sep),
         sources=_sources(
             listed(peer, peers), tracker, listed(origin, origins), _keys(listed(key, keys), root)
@@ -352,7 +358,7 @@ def publish(
     Raises:
         MegalfsError: there is nothing to publish, or it cannot be read.
     """
-    place, patterns = Path(path), listed(exclude)
+    place, patterns = _path(path), listed(exclude)
     absolute = one_spelling(place)  # the program may change its directory before `unpublish`
     total, hashed, current = _size_of(place, patterns, root), 0, place.name
 
@@ -400,7 +406,7 @@ def unpublish(
     Raises:
         NotFoundError: nothing is published there.
     """
-    place = path.path if isinstance(path, PublishedLink) else Path(path)
+    place = path.path if isinstance(path, PublishedLink) else _path(path)
     with _store(root) as store:
         result = unpublishing.unpublish(store, one_spelling(place))
         close_unpublished(store.root)
@@ -490,7 +496,7 @@ class Node:
         """
         self.links: list[str] = []
         self.address = self.key = ""
-        self._paths = [Path(path) for path in paths]
+        self._paths = [_path(path) for path in paths]
         self._exclude = listed(exclude)
         given = {
             "trackers": listed(tracker, trackers) or None, "discover": discover, "listen": listen,

@@ -55,3 +55,15 @@ def test_the_oid_of_a_result_is_pulled(tmp_path: Path) -> None:
     published = megalfs.publish(tmp_path / "run" / "w")
     megalfs.pull(published.oid, tmp_path / "got", share=False, discover=False)
     assert (tmp_path / "got").read_text() == "w"
+
+
+def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    published = megalfs.publish(tmp_path / "run" / "w", root="~/r")
+    megalfs.pull(published.oid, "~/got", root="~/r", share=False, discover=False)
+    assert not Path("~").exists()
+    assert (tmp_path / "got").exists()
+    assert megalfs.publish("~/run").path == tmp_path / "run"
+    assert megalfs.unpublish("~/run") == [tmp_path / "run" / "w"]
+    Path("~").write_text("a file of this name")
+    assert megalfs.publish("~").path == tmp_path / "~"
