@@ -552,3 +552,11 @@ def test_a_bucket_is_not_taken_for_a_model(hub: StandInHub) -> None:
     with pytest.raises(megalfs.MegalfsError, match="bucket's files"):
         megalfs.pull("hf://buckets/acme/minilm")
     assert not hub.requests
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize("pattern", ["a\\*.safetensors", "a\\"])
+def test_a_backslash_in_a_pattern_is_a_separator(pattern: str) -> None:
+    plan = partial(megalfs.snapshot_download, "acme/minilm", dry_run=True)
+    assert {each.filename for each in plan(allow_patterns=pattern)} == {"a/model.safetensors"}
+    assert {each.filename for each in plan(ignore_patterns=[pattern])} == {"config.json", "README.md"}
