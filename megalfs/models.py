@@ -147,7 +147,7 @@ async def snapshot_download_async(
 
 async def hf_hub_download_async(
     repo_id: str,
-    filename: str,
+    filename: str | os.PathLike[str],
     *,
     subfolder: str | None = None,
     repo_type: str | None = None,
@@ -176,7 +176,7 @@ async def hf_hub_download_async(
     wanted = _RevisionFile(access, repo, _revision(revision), path, _directory(local_dir))
     if dry_run:
         return (await in_daemon_thread(wanted.plan, is_forced=others.get("force_download", False)))[0]
-    with _bar(tqdm_class, filename, on_progress) as tell:
+    with _bar(tqdm_class, str(filename), on_progress) as tell:
         return await wanted.download(is_forced=others.get("force_download", False), on_progress=tell)
 
 

@@ -560,3 +560,16 @@ def test_a_backslash_in_a_pattern_is_a_separator(pattern: str) -> None:
     plan = partial(megalfs.snapshot_download, "acme/minilm", dry_run=True)
     assert {each.filename for each in plan(allow_patterns=pattern)} == {"a/model.safetensors"}
     assert {each.filename for each in plan(ignore_patterns=[pattern])} == {"config.json", "README.md"}
+
+
+@pytest.mark.usefixtures("hub")
+def test_a_bar_gets_the_name_of_a_path_as_text() -> None:
+    names = []
+
+    class Bar(tqdm):  # type: ignore[type-arg]
+        def __init__(self, **options: Any) -> None:
+            super().__init__(disable=True)
+            names.append(options["desc"])
+
+    megalfs.hf_hub_download("acme/minilm", Path("config.json"), tqdm_class=Bar)
+    assert names == ["config.json"]
