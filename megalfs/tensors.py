@@ -177,16 +177,21 @@ class TensorSlice:
 
     def _select(self, index: Any) -> Any:
         tensor, chosen = self._tensor, index if isinstance(index, tuple) else (index,)
-        if not tensor.shape or not chosen or type(chosen[0]) not in {slice, int}:
+        first: Any = chosen[0] if chosen else None
+        if getattr(first, "ndim", None) == 0 and hasattr(
+            first, "item"
+        ):  # a scalar of numpy or of the framework
+            first = first.item()
+        if not tensor.shape or type(first) not in {slice, int}:
             return self._read(tensor)[index]
-        rows, first = tensor.shape[0], chosen[0]
+        rows = tensor.shape[0]
         if isinstance(first, int):
             if not -rows <= first < rows:
                 raise IndexError(f"index {first} is out of range for {tensor.name}, which has {rows} rows")
             start, stop, step = first % rows, first % rows + 1, 1
         else:
             start, stop, step = first.indices(rows)
-        if step != 1:
+        if step < 0:
             return self._read(tensor)[index]
         count = max(0, stop - start)
         row_bytes = tensor.length // rows if math.prod(tensor.shape) else 0
@@ -196,7 +201,7 @@ class TensorSlice:
             offset=tensor.offset + start * row_bytes,
             length=count * row_bytes,
         )
-        own = 0 if isinstance(first, int) else slice(None)
+        own = 0 if isinstance(first, int) else slice(None, None, step)
         return self._read(part)[(own, *chosen[1:])]
 
 

@@ -573,3 +573,15 @@ def test_a_bar_gets_the_name_of_a_path_as_text() -> None:
 
     megalfs.hf_hub_download("acme/minilm", Path("config.json"), tqdm_class=Bar)
     assert names == ["config.json"]
+
+
+def test_numpy_integers_and_steps_fetch_only_their_rows(hub: StandInHub) -> None:
+    array = np.arange(500_000, dtype=np.float32).reshape(1000, 500)
+    hub.add("acme/one", {"model.safetensors": safetensors.numpy.save({"w": array})})
+    with megalfs.safe_open("hf://acme/one") as model:
+        part = model.get_slice("w")
+        for index in np.int64(5), np.int8(-1), np.array(7), np.s_[3:10:2], np.s_[9:2:3]:
+            assert np.array_equal(part[index], array[index])
+        assert hub.bytes_sent < array.nbytes / 4
+        for other in np.True_, np.array([7]), np.s_[9:2:-2]:
+            assert np.array_equal(part[other], array[other])
