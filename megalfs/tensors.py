@@ -7,6 +7,7 @@ import logging
 import math
 import tempfile
 import threading
+import weakref
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Self
@@ -55,6 +56,7 @@ class Tensors:
         self._shards = list(shards)
         self._found = _by_name(self._shards)
         self._lock = threading.Lock()
+        self._slices: weakref.WeakSet[TensorSlice] = weakref.WeakSet()
 
     def keys(self) -> list[str]:
         """The names of all tensors, over all files, sorted."""
@@ -91,7 +93,9 @@ class Tensors:
         Raises:
             KeyError: no tensor has this name.
         """
-        return TensorSlice(self._tensor(name), lambda part: self._read(name, part))
+        found = TensorSlice(self._tensor(name), lambda part: self._read(name, part))
+        self._slices.add(found)
+        return found
 
     def _tensor(self, name: str) -> Tensor:
         if name not in self._found:
@@ -107,9 +111,13 @@ class Tensors:
         return found if self._device in {"cpu", None} else found.to(self._device)
 
     def close(self) -> None:
-        """Ends the connections."""
+        """Ends the connections. Slices stay usable, as in `safetensors`, so they keep the cached files open."""
         for shard in self._shards:
-            shard.ranges.close()
+            if self._slices:
+                shard.ranges.disconnect()
+                weakref.finalize(self, shard.ranges.close)
+            else:
+                shard.ranges.close()
         self._opened.close()
 
     def __enter__(self) -> Self:

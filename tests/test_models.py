@@ -585,3 +585,15 @@ def test_numpy_integers_and_steps_fetch_only_their_rows(hub: StandInHub) -> None
         assert hub.bytes_sent < array.nbytes / 4
         for other in np.True_, np.array([7]), np.s_[9:2:-2]:
             assert np.array_equal(part[other], array[other])
+
+
+def test_a_slice_reads_the_cache_after_its_model_is_closed(
+    hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill_cache(tmp_path / "hf/hub", "acme/old", hub.add("acme/old", example()), is_shared=True)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    with megalfs.safe_open("hf://acme/old") as model:
+        part = model.get_slice("model.norm.weight")
+        rows = part[:2]
+    assert part[:2].tobytes() == rows.tobytes()
+    assert not hub.requests
