@@ -439,7 +439,7 @@ def safe_open(
     A file on this disk is opened by `safetensors.safe_open`, which takes the same arguments.
 
     Args:
-        framework: "pt", "np", "jax", "tf" or "mlx".
+        framework: "pt", "np", "jax", "tf", "mlx" or "paddle".
         device: where a tensor of "pt" goes, such as "cuda:0".
         backend: how `safetensors` reads a file on this disk; ignored for the Hub.
 

@@ -37,6 +37,14 @@ MODULES = {
     "tf": "tensorflow",
     "tensorflow": "tensorflow",
     "mlx": "mlx",
+    "paddle": "paddle",
+}
+PACKAGES = {
+    "torch": "torch",
+    "jax": "jax",
+    "tensorflow": "tensorflow",
+    "mlx": "mlx",
+    "paddle": "paddlepaddle",
 }
 
 
@@ -227,5 +235,6 @@ def loader(framework: str) -> Callable[[bytes], dict[str, Any]]:
             f"safetensors.{MODULES[framework]}"
         ).load
     except ImportError as error:
-        raise ConfigError(f"{error}", hint="pip install safetensors") from error
+        package = PACKAGES.get(error.name or "", "safetensors")
+        raise ConfigError(f"{error}", hint=f"pip install {package}") from error
     return load

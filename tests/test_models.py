@@ -597,3 +597,16 @@ def test_a_slice_reads_the_cache_after_its_model_is_closed(
         rows = part[:2]
     assert part[:2].tobytes() == rows.tobytes()
     assert not hub.requests
+
+
+@pytest.mark.parametrize(
+    ("framework", "module", "package"), [("pt", "torch", "torch"), ("paddle", "paddle", "paddlepaddle")]
+)
+def test_the_hint_names_a_missing_framework(
+    monkeypatch: pytest.MonkeyPatch, framework: str, module: str, package: str
+) -> None:
+    monkeypatch.delitem(sys.modules, f"safetensors.{module}", raising=False)
+    monkeypatch.setitem(sys.modules, module, None)
+    with pytest.raises(megalfs.ConfigError) as caught:
+        megalfs.safe_open("model.safetensors", framework)
+    assert caught.value.hint == f"pip install {package}"
