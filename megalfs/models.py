@@ -133,8 +133,8 @@ async def snapshot_download_async(
     access = _access(cache_dir, token, endpoint, others)
     access = replace(
         access,
-        include=() if allow_patterns is None else _patterns(allow_patterns) or (NO_FILE,),
-        exclude=_patterns(ignore_patterns or ()),
+        include=() if allow_patterns is None else listed(allow_patterns) or (NO_FILE,),
+        exclude=listed(ignore_patterns or ()),
         may_choose_none=True,
         is_offline=access.is_offline or local_files_only,
     )
@@ -188,11 +188,6 @@ def _check(others: HubOptions) -> None:
     unknown = others.keys() - HubOptions.__annotations__.keys()
     if unknown:
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
-
-
-def _patterns(given: Texts) -> tuple[str, ...]:
-    """The Hub's functions read a backslash as a separator."""
-    return tuple(pattern.replace("\\", "/") for pattern in listed(given))
 
 
 def _repo(repo_id: str, repo_type: str | None) -> HfRepo:

@@ -255,6 +255,8 @@ class HfAccess(Struct, frozen=True, kw_only=True):
 
 
 def _fits(path: str, patterns: Iterable[str]) -> bool:
+    """Matches as the Hub's clients do, which read a backslash as a separator."""
+    path, *patterns = (each.replace("\\", "/") for each in (path, *patterns))
     return any(fnmatch(path, f"{each}*" if each.endswith("/") else each) for each in patterns)
 
 
