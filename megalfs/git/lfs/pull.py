@@ -23,6 +23,7 @@ from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
 from megalfs.node.api import run_pull, unless_stopped
+from megalfs.node.pull.hf_target import HF_SCHEME
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
@@ -72,6 +73,8 @@ async def pull_targets(
         run_pull, store=store, settings=settings, cwd=Path.cwd(), on_progress=on_progress, stop=stop
     )
     if plan is None:
+        if (include or exclude) and not all(each.startswith(HF_SCHEME) for each in targets):
+            log.warning("--include and --exclude do not apply outside git work trees and hf:// models")
         return await run(targets, options, on_done=on_done)
 
     def done(summary: PullSummary) -> None:
