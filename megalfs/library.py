@@ -20,8 +20,6 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
 
-from msgspec.structs import replace
-
 from megalfs.config import KEYS, Settings, load, parse_duration, proxies, root_path
 from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.link import Link
@@ -102,7 +100,7 @@ def _sources(peer: Texts, tracker: Texts, origin: Texts, key: Texts) -> Sources:
 
 
 def _share(layers: str | None, experts: str | None) -> Share:
-    chosen = [None if text is None else Numbers.parse(text) for text in (layers, experts)]
+    chosen = [None if text is None else Numbers.parse(str(text)) for text in (layers, experts)]
     return Share(*chosen)
 
 
@@ -359,7 +357,6 @@ def publish(
         MegalfsError: there is nothing to publish, or it cannot be read.
     """
     place, patterns = _path(path), listed(exclude)
-    absolute = one_spelling(place)  # the program may change its directory before `unpublish`
     total, hashed, current = _size_of(place, patterns, root), 0, place.name
 
     def begin(file: str) -> None:
@@ -373,18 +370,17 @@ def publish(
             on_progress(Snapshot(name=current, phase="hashing", bytes_total=total, bytes_verified=hashed))
 
     with _store(root) as store:
-        published = publish_link(
+        return publish_link(
             store,
             place,
             name=name,
-            profile=None if chunk_size is None else Profile.sized(chunk_size),
+            profile=None if chunk_size is None else Profile.sized(str(chunk_size)),
             peers=own_addresses(store.root, settings_with()),
             progress=add,
             at=begin,
             readers=_readers(_keys(listed(reader, readers), root)),
             exclude=patterns,
         )
-    return replace(published, path=absolute)
 
 
 def _size_of(path: Path, exclude: Sequence[str], root: str | os.PathLike[str] | None) -> int:
@@ -406,7 +402,7 @@ def unpublish(
     Raises:
         NotFoundError: nothing is published there.
     """
-    place = path.path if isinstance(path, PublishedLink) else _path(path)
+    place = (path.absolute_path or path.path) if isinstance(path, PublishedLink) else _path(path)
     with _store(root) as store:
         result = unpublishing.unpublish(store, one_spelling(place))
         close_unpublished(store.root)

@@ -194,9 +194,7 @@ class TensorSlice:
     def _select(self, index: Any) -> Any:
         tensor, chosen = self._tensor, index if isinstance(index, tuple) else (index,)
         first: Any = chosen[0] if chosen else None
-        if getattr(first, "ndim", None) == 0 and hasattr(
-            first, "item"
-        ):  # a scalar of numpy or of the framework
+        if getattr(first, "ndim", None) == 0 and hasattr(first, "item"):  # a scalar of numpy or torch
             first = first.item()
         if not tensor.shape or type(first) not in {slice, int}:
             return self._read(tensor)[index]

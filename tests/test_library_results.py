@@ -45,6 +45,7 @@ def test_a_result_is_unpublished_from_another_directory(
 ) -> None:
     monkeypatch.chdir(tmp_path / "run")
     first = megalfs.publish("w")
+    assert first.path == Path("w")
     monkeypatch.chdir(tmp_path)
     Path("w").write_text("another")
     megalfs.publish("w")
@@ -66,4 +67,17 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.Monke
     assert megalfs.publish("~/run").path == tmp_path / "run"
     assert megalfs.unpublish("~/run") == [tmp_path / "run" / "w"]
     Path("~").write_text("a file of this name")
-    assert megalfs.publish("~").path == tmp_path / "~"
+    assert megalfs.publish("~").absolute_path == tmp_path / "~"
+
+
+def test_patterns_that_a_link_ignores_are_reported(tmp_path, caplog):
+    published = megalfs.publish(tmp_path / "run")
+    megalfs.pull(published.oid, tmp_path / "got", exclude="w", share=False, discover=False)
+    assert "--include and --exclude do not apply" in caplog.text
+
+
+def test_wrong_arguments_raise_a_megalfs_error(tmp_path):
+    with pytest.raises(megalfs.MegalfsError, match="not a size such as"):
+        megalfs.publish(tmp_path / "run", chunk_size=1 << 20)
+    with pytest.raises(megalfs.MegalfsError, match="name too long"):
+        megalfs.pull("x" * 400, share=False, discover=False)

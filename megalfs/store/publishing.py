@@ -84,6 +84,7 @@ class PublishedLink(Struct, frozen=True):
     files: int  # 1, or the number of published files of a directory
     bytes_total: int  # the size of these files
     left_out: int = 0  # other files of the directory
+    absolute_path: Path | None = None  # the program may change its directory before `unpublish`
 
     @classmethod
     def of(cls, entry: PublishedPath, link: Link) -> PublishedLink:
@@ -99,6 +100,7 @@ class PublishedLink(Struct, frozen=True):
             entry.files,
             entry.bytes_total,
             entry.left_out,
+            entry.path.absolute(),
         )
 
 
