@@ -73,6 +73,7 @@ ROOT_VERSION = 1
 _LOCAL_BASES = ("/var/tmp", "/tmp")  # noqa: S108 - owner and mode of what is made there are checked
 MOVED = "moved"  # this file exists until we have checked whether another machine has the same key
 LOCK = "node.lock"
+_HOST_LINK = "host"  # in a local directory: a symlink whose text says which host of which root uses it
 PROBE_BYTES = 64 << 10
 REPOS_NAME = "repos.sqlite"  # in the host's directory; see repos.py
 KEY_BYTES = 32
@@ -149,7 +150,9 @@ class Root(Struct, frozen=True):
             root = cls(path, path, path, _read_marker(path) or machine)
         else:
             host = path / "hosts" / machine
-            local = _local_directory(path, local_base) if local_base else next(_private(path), host)
+            local = (
+                _local_directory(path, host, local_base) if local_base else next(_private(path, host), host)
+            )
             root = cls(path, host, local, machine)
         if not root.is_read_only:
             root._make_directories()
@@ -160,7 +163,7 @@ class Root(Struct, frozen=True):
 
     def other_local_directories(self) -> Iterator[Path]:
         """Fallback directories for the index if `local` fails. They are private to this machine and user."""
-        return (directory for directory in _private(self.path) if directory != self.local)
+        return (directory for directory in _private(self.path, self.host) if directory != self.local)
 
     def _make_directories(self) -> None:
         if self.host != self.path:
@@ -574,37 +577,58 @@ def _leave_all_to_owner(root: Path) -> None:
                     os.close(fd)
 
 
-def _private(path: Path) -> Iterator[Path]:
+def _private(path: Path, host: Path) -> Iterator[Path]:
     """The usable private directories for the index of the root at `path`."""
     for base in _LOCAL_BASES:
         with suppress(OSError, PolicyError):
-            yield _local_directory(path, Path(f"{base}/megalfs-{os.getuid()}"))
+            yield _local_directory(path, host, Path(f"{base}/megalfs-{os.getuid()}"))
 
 
-def _local_directory(path: Path, base: Path) -> Path:
-    """A directory that is private to this machine and user, one per root.
+def _local_directory(path: Path, host: Path, base: Path) -> Path:
+    """A directory that is private to this machine and user, one for each host of a root.
 
-    /var/tmp is world-writable, so another user may have created `base`. Its owner and mode are therefore checked. A
-    root that was removed and recreated gets a new directory.
+    A root that was removed and recreated gets a new directory. Release 0.1.0 names it after the root's path as typed,
+    and shares the index with us. So the first host takes that name, and marks the directory as its own.
     """
     import hashlib
 
     made_at = str((path / "root.json").stat().st_mtime_ns)
-    local = base / hashlib.sha256(os.fsencode(path / made_at)).hexdigest()[:16]
-    for directory in (base, local):
-        with suppress(FileExistsError):
-            directory.mkdir(mode=0o700)
-        found = directory.lstat()
-        if (
-            not stat.S_ISDIR(found.st_mode)
-            or found.st_uid != os.getuid()
-            or stat.S_IMODE(found.st_mode) & 0o077
-        ):
-            raise PolicyError(
-                f"not a private directory of this user: {str(directory)!r}",
-                hint="it must be yours, mode 0700",
-            )
-    return local
+    usual, own = (
+        base / hashlib.sha256(os.fsencode(each / made_at)).hexdigest()[:16]
+        for each in (path, real_path(path) / "hosts" / host.relative_to(path).name)
+    )
+    _make_private(base)
+    if own.exists():
+        return _make_private(own)
+    is_new = not os.path.lexists(usual / "index.sqlite")
+    for other in sorted(base.iterdir()) if is_new else ():
+        if _host_of(other) == own.name:
+            return _make_private(other)
+    if is_new or host.exists():  # a new host has no access lists for the files of an existing index
+        _make_private(usual)
+        with suppress(OSError):  # it is marked already, or the disk is full
+            (usual / _HOST_LINK).symlink_to(own.name)
+        if _host_of(usual) in {own.name, None}:
+            return usual
+    return _make_private(own)
+
+
+def _host_of(local: Path) -> str | None:
+    with suppress(OSError):
+        return (local / _HOST_LINK).readlink().name
+    return None
+
+
+def _make_private(directory: Path) -> Path:
+    """Makes a directory, and checks its owner and mode. In /var/tmp, another user may have created it."""
+    with suppress(FileExistsError):
+        directory.mkdir(mode=0o700)
+    found = directory.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or stat.S_IMODE(found.st_mode) & 0o077:
+        raise PolicyError(
+            f"not a private directory of this user: {str(directory)!r}", hint="it must be yours, mode 0700"
+        )
+    return directory
 
 
 def _check_private(path: Path) -> None:

@@ -1,0 +1,49 @@
+"""A host keeps its own records, and one index of them, when a root's machines, path or disk change."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from megalfs.store.blobs import Store
+from megalfs.store.publishing import publish_path
+from megalfs.store.root import Root
+from megalfs.store.unpublishing import unpublish
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    (tmp_path / "file").write_text("private")
+    return tmp_path / "file"
+
+
+def host(path: Path, name: str, *, is_network: bool = True) -> Store:
+    """All hosts have the same /var/tmp."""
+    base = path.with_name("var-tmp")
+    return Store(Root.open(path, create=True, machine=name * 32, is_network=is_network, local_base=base))
+
+
+@pytest.mark.parametrize("is_of_last_release", [False, True])
+def test_a_new_machine_id_does_not_inherit_the_index(tmp_path, file, is_of_last_release):
+    """It has none of the access lists, so it would serve private files to everyone."""
+    with host(tmp_path / "root", "a") as before:
+        publish_path(before, file)
+    if is_of_last_release:
+        (before.root.local / "host").unlink(missing_ok=True)
+    for _ in range(2):
+        with host(tmp_path / "root", "b") as after:
+            assert after.at(file) is None
+    with host(tmp_path / "root", "a") as again:
+        assert again.root.local == before.root.local
+        assert again.at(file) is not None
+
+
+@pytest.mark.parametrize(("first", "second"), [("root", "link"), ("link", "root")])
+def test_all_paths_of_a_shared_root_lead_to_one_index(tmp_path, file, first, second):
+    (tmp_path / "root").mkdir()
+    (tmp_path / "link").symlink_to("root")
+    with host(tmp_path / first, "a") as node, host(tmp_path / second, "a") as command:
+        publish_path(node, file)
+        unpublish(command, file)
+        assert node.at(file) is None
