@@ -53,6 +53,7 @@ from megalfs.store.files import (
     is_network_file_system,
     leave_to_owner,
     map_os_errors,
+    nonce,
     read_json,
     real_path,
     unlock,
@@ -493,7 +494,12 @@ def _take_over(path: Path, maker: str, machine: str) -> str:
     """
     if not os.access(path, os.W_OK) or _is_in_use(path):
         return maker
-    write_json(path / "root.json", {"version": ROOT_VERSION, "machine": maker, "now": machine})
+    marker, beside = path / "root.json", path / f".root.json.{nonce()}.tmp"
+    made = marker.stat()
+    write_json(beside, {"version": ROOT_VERSION, "machine": maker, "now": machine})
+    with suppress(OSError):  # the other hosts find their indexes by this time
+        os.utime(beside, ns=(made.st_atime_ns, made.st_mtime_ns))
+    beside.replace(marker)
     if (path / "key.pem").exists():
         (path / MOVED).touch(mode=0o600)
     return machine

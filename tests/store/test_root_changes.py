@@ -47,3 +47,17 @@ def test_all_paths_of_a_shared_root_lead_to_one_index(tmp_path, file, first, sec
         publish_path(node, file)
         unpublish(command, file)
         assert node.at(file) is None
+
+
+def test_a_takeover_leaves_other_hosts_their_index(tmp_path, file):
+    """Two containers share a volume, and the first one comes back with a new id."""
+    with host(tmp_path / "root", "a", is_network=False) as first:
+        first.root.write_node(listen="127.0.0.1:7427", http_port=7427)
+    with host(tmp_path / "root", "b", is_network=False) as node:
+        first.root.clear_node()
+        publish_path(node, file)
+        with host(tmp_path / "root", "c", is_network=False) as successor:
+            assert not successor.root.is_shared
+        with host(tmp_path / "root", "b", is_network=False) as command:
+            unpublish(command, file)
+        assert node.at(file) is None
