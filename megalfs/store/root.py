@@ -147,7 +147,8 @@ class Root(Struct, frozen=True):
         network = is_network_file_system(path) if is_network is None else is_network
         if not network and maker != machine and not (path / "hosts" / machine).exists():
             maker = _take_over(path, maker, machine)
-        if not network and maker == machine:
+        was_on_network = not (path / "places").exists() and (path / "hosts" / machine).exists()
+        if not network and maker == machine and not was_on_network:
             root = cls(path, path, path, _read_marker(path) or machine)
         else:
             host = path / "hosts" / machine

@@ -61,3 +61,13 @@ def test_a_takeover_leaves_other_hosts_their_index(tmp_path, file):
         with host(tmp_path / "root", "b", is_network=False) as command:
             unpublish(command, file)
         assert node.at(file) is None
+
+
+def test_a_root_that_moves_from_nfs_to_a_local_disk_keeps_its_key_and_files(tmp_path, file):
+    with host(root := tmp_path / "root", "a") as store:
+        publish_path(store, file)
+        key = store.root.public_key()
+    root.symlink_to(root.rename(tmp_path / "disk"))
+    with host(root, "a", is_network=False) as store:
+        assert store.root.public_key() == key
+        assert store.at(file) is not None
