@@ -660,6 +660,9 @@ class Index:
 
     def _open_file(self) -> sqlite3.Connection:
         ino = self._current_ino()
+        if not ino and self.directory != self._root.host and not self._path.parent.exists():
+            self.directory = self._root.local_directory_in(self._path.parents[1])  # /var/tmp was emptied
+            ino = self._current_ino()
         if self._connection is None or ino != self._ino:
             self.close()
             self._check_locks()

@@ -167,6 +167,10 @@ class Root(Struct, frozen=True):
         """Fallback directories for the index if `local` fails. They are private to this machine and user."""
         return (directory for directory in _private(self.path, self.host) if directory != self.local)
 
+    def local_directory_in(self, base: Path) -> Path:
+        """This host's private directory in `base`. It is made again if it was removed."""
+        return _local_directory(self.path, self.host, base)
+
     def _make_directories(self) -> None:
         if self.host != self.path:
             (self.path / "hosts").mkdir(mode=0o700, exist_ok=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -71,3 +72,13 @@ def test_a_root_that_moves_from_nfs_to_a_local_disk_keeps_its_key_and_files(tmp_
     with host(root, "a", is_network=False) as store:
         assert store.root.public_key() == key
         assert store.at(file) is not None
+
+
+def test_a_node_builds_its_index_again_after_var_tmp_was_emptied(tmp_path, file):
+    with host(tmp_path / "root", "a") as node:
+        publish_path(node, file)
+        shutil.rmtree(tmp_path / "var-tmp")
+        assert node.at(file) is not None
+        with host(tmp_path / "root", "a") as command:
+            unpublish(command, file)
+        assert node.at(file) is None
