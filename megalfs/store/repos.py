@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.repo_state import RepoState, SignedState
@@ -377,7 +378,12 @@ class Repos:
 
     def _select(self, where: str, *values: object) -> list[Repo]:
         rows = self._db.rows(f"SELECT {_COLUMNS} FROM repos {where}", *values)  # noqa: S608 - our own constants
-        return [_repo(row) for row in rows]
+        return [self._at_present_path(_repo(row)) for row in rows]
+
+    def _at_present_path(self, repo: Repo) -> Repo:
+        """The root may have been moved or copied since the path of a copy was stored."""
+        is_copy = repo.is_external and repo.path.endswith(f"/{repo.id.digest.hex()}.git")
+        return replace(repo, path=str(self.mirror(repo.id))) if is_copy else repo
 
     # --- notes and relays --------------------------------------------------------------------------------
 

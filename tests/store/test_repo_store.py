@@ -155,6 +155,15 @@ def test_a_new_state_undoes_no_simultaneous_follow(repos: Repos, tmp_path: Path,
     repos.close()
 
 
+def test_a_copy_is_found_in_a_moved_root(repos: Repos, tmp_path: Path) -> None:
+    repos.learn(state(1))
+    repos.set_copy(ID, repos.mirror(ID), {})
+    repos.close()
+    moved = Repos(Root.open(repos.directory.parent.rename(tmp_path / "new"), create=False))
+    assert moved.served(str(ID)).path == str(moved.mirror(ID))
+    moved.close()
+
+
 def test_a_blob_has_readers_of_its_own(repos: Repos) -> None:
     oid, reader = Oid(bytes(32)), SigningKey(bytes([1]) * 32).public
     assert repos.access.may_read(None, oid)
