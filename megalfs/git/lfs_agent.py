@@ -283,9 +283,10 @@ def become_node(root: str, lock: int) -> None:
             os._exit(0)
         log = os.open(root + "/node.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_TRUNC, 0o600)
         null = os.open(os.devnull, os.O_RDWR)
-        kept = os.dup2(lock, 10)
-        for number, fd in ((0, null), (1, log), (2, log)):
+        kept = 10
+        for number, fd in ((0, null), (1, log), (2, log), (kept, lock)):  # any of them may have that number
             os.dup2(fd, number)
+        os.set_inheritable(kept, True)
         os.closerange(3, kept)
         os.closerange(kept + 1, 4096)
         os.chdir(root)
