@@ -313,7 +313,8 @@ def _storage_of(git_dir: str, _: int) -> Path:
     """The second argument invalidates the cache when the repository's configuration changes."""
     found: list[str] = []
     with suppress(MegalfsError):
-        found = git("config", "--get", "lfs.storage", cwd=Path(git_dir)).splitlines()
+        bare = ("-c", "safe.bareRepository=all")  # --git-dir would also skip the check of the owner
+        found = git(*bare, "config", "--get", "lfs.storage", cwd=Path(git_dir)).splitlines()
     return Path(storage_at(git_dir, found))
 
 

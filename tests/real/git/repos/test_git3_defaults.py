@@ -12,6 +12,7 @@ from git.repos.test_p2p_bundles import asked, running_trio
 from helpers_p2p import P2pNode
 from real.parts import GITS, need
 
+from megalfs.git.lfs.objects import storage_of
 from megalfs.git.repos.bundles import make_mirror
 from megalfs.git.repos.shared import shared_refs
 
@@ -65,6 +66,11 @@ def test_an_old_git_reads_the_copies_of_a_new_one(tmp_path, monkeypatch):
     make_mirror(tmp_path / "copy.git", "sha1")
     monkeypatch.setenv("PATH", f"{need(GITS['oldest'])}:{os.environ['PATH']}")
     assert shared_refs(tmp_path / "copy.git") == {}
+
+
+def test_a_bare_repository_names_its_lfs_storage(bob):
+    bob.git("config", "lfs.storage", bob.directory / "large", cwd=(bare := bob.repository(bare=True)))
+    assert storage_of(bare) == bob.directory / "large"
 
 
 def test_a_bare_repository_stays_with_its_persona(bob):
