@@ -69,7 +69,7 @@ def count_holdings(store: Store) -> int:
 def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, bytes]]]], list[Oid]]:
     """The trees with their files, and the other blobs that get a line of their own."""
     trees, covered = [], set[bytes]()
-    for oid in store.in_root():
+    for oid in dict.fromkeys([*store.in_root(), *store.trees()]):  # a copied root has the old paths
         with suppress(MegalfsError):
             files, blob = listed_files(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)), store.find(oid)
             if files and blob is not None:
@@ -114,7 +114,7 @@ def _holding(
 
 def tree_of(store: Store, blob: Blob) -> Tree | None:
     """Decodes a blob as a tree, or returns None. Trees are stored in the root's `blobs` directory."""
-    if not any(store.root.has_blob_at(place.path) for place in blob.places):
+    if not blob.directories and not any(store.root.has_blob_at(place.path) for place in blob.places):
         return None
     with suppress(MegalfsError):
         return Tree.decode(store.read_bytes(blob.oid, bytes_max=TREE_BYTES_MAX))

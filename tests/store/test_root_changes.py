@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from megalfs.store.blobs import Store
+from megalfs.store.holdings import holdings, tree_of
 from megalfs.store.publishing import publish_path
 from megalfs.store.root import Root
 from megalfs.store.unpublishing import unpublish
@@ -82,3 +83,14 @@ def test_a_node_builds_its_index_again_after_var_tmp_was_emptied(tmp_path, file)
         with host(tmp_path / "root", "a") as command:
             unpublish(command, file)
         assert node.at(file) is None
+
+
+def test_a_copied_root_knows_its_trees(tmp_path):
+    """`verify` would otherwise check only the list of a directory's files."""
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model" / "file").write_text("weights")
+    with host(tmp_path / "root", "a", is_network=False) as store:
+        oid = publish_path(store, tmp_path / "model").oid
+    with host(shutil.copytree(tmp_path / "root", tmp_path / "copy"), "a", is_network=False) as store:
+        assert tree_of(store, *store.blobs([oid])) is not None
+        assert [each.name for each in holdings(store)] == ["model"]
