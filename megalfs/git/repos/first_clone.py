@@ -73,7 +73,7 @@ class FirstClone:
     def _prepare_for(self, bundle: Path) -> None:
         """Sets the object format of a clone, and creates its reftable. git does both only after the remote's answer.
 
-        Before git 2.44 such a clone looks like any empty repository, whose format must not change.
+        Before git 2.45 such a clone cannot be told from an empty repository, whose format must not change.
         """
         from megalfs.git.gitcmd import run_git
 
