@@ -36,6 +36,7 @@ from megalfs.node.pull.targets import Wanted, file_there, files_below, find_shor
 from megalfs.node.questions import Meant, WantedMeaning
 from megalfs.node.record_questions import RecordQuestions
 from megalfs.store.blobs import Store
+from megalfs.store.files import map_os_errors
 from megalfs.store.root import Root
 
 log = logging.getLogger(__name__)
@@ -86,7 +87,8 @@ async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[
         NotFoundError, TemporaryError: there is no such file, no source knows the name, or no source answered.
         PolicyError: no accepted key signed the name, or it has expired.
     """
-    target = await asyncio.to_thread(read_target, text, cwd=cwd)
+    with map_os_errors(f"cannot use {str(cwd / text)!r}"):
+        target = await asyncio.to_thread(read_target, text, cwd=cwd)
     if target.kind == "file":
         return (await asyncio.to_thread(file_there, target.path, store),)
     if target.kind != "name":

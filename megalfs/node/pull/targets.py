@@ -27,7 +27,7 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.formats.pointer import POINTER_BYTES_MAX, Pointer, pointer_damage
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.request import Located
-from megalfs.store.files import exists, map_os_errors, one_spelling
+from megalfs.store.files import exists, one_spelling
 from megalfs.store.gc import half_done
 from megalfs.store.moves import files_behind_symlinks, trees_at
 
@@ -92,10 +92,8 @@ def read_target(text: str, *, cwd: Path) -> Target:
     path = one_spelling(cwd / text)
     if text.lower().startswith(LINK_SCHEME) or _URL.match(text):
         return _read_link(text, path)
-    with map_os_errors(f"cannot use {str(path)!r}"):
-        is_directory = path.is_dir()
     # A directory pulled by a bare oid has that oid as its name. The text still means the oid.
-    if is_directory and not _OID.match(text):
+    if path.is_dir() and not _OID.match(text):
         pointers = tuple(_pointers_below(path))
         kind: Literal["directory", "name"] = "directory" if pointers or _PATH.match(text) else "name"
         return Target(text, kind, path, pointers)
