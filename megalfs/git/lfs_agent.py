@@ -283,8 +283,8 @@ def become_node(root: str, lock: int) -> None:
             os._exit(0)
         log = os.open(root + "/node.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_TRUNC, 0o600)
         null = os.open(os.devnull, os.O_RDWR)
-        kept = 10
-        for number, fd in ((0, null), (1, log), (2, log), (kept, lock)):  # any of them may have that number
+        kept = 10  # `null` or `log` may have this number, so the lock moves last
+        for number, fd in ((0, null), (1, log), (2, log), (kept, lock)):
             os.dup2(fd, number)
         os.set_inheritable(kept, True)
         os.closerange(3, kept)

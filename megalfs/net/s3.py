@@ -181,7 +181,7 @@ class Bucket(Struct, frozen=True):
         with self._asked(name) as client:
             answer = client.put_object(**self._at(name), Body=content)
             if "ETag" not in answer and self.size_of(name) != len(content):
-                raise KeyError("ETag")
+                raise KeyError("ETag")  # `_mapped` reports missing fields
 
     # --- names -------------------------------------------------------------------------------------------------
 

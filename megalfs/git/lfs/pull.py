@@ -74,7 +74,7 @@ async def pull_targets(
     )
     if plan is None:
         if (include or exclude) and not all(each.startswith(HF_SCHEME) for each in targets):
-            log.warning("--include and --exclude do not apply outside git work trees and hf:// models")
+            log.warning("--include and --exclude do not apply: they need hf://, or a work tree without -o")
         return await run(targets, options, on_done=on_done)
 
     def done(summary: PullSummary) -> None:
