@@ -20,9 +20,10 @@ from megalfs.core.repos.sync import succession
 from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, StoreError, UsageError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import Objects
+from megalfs.git.lfs.pointers import referenced
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.repos.bundle_access import delete_past_bundles
-from megalfs.git.repos.bundles import make_bundle
+from megalfs.git.repos.bundles import kinds_of, make_bundle
 from megalfs.git.repos.push_log import read_pushes
 from megalfs.git.repos.shared import (
     SharedRefs,
@@ -39,6 +40,7 @@ from megalfs.store.ingest import publish
 from megalfs.store.repos import Repo, Repos
 
 if TYPE_CHECKING:
+    from megalfs.formats.ids import Oid
     from megalfs.store.blobs import Store
     from megalfs.store.root import Root
 
@@ -59,14 +61,27 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
         PolicyError: as `check_persona`.
         StoreError: git or the disk failed.
     """
-    imported = repos.large_files(repo.id)
+    imported, before = repos.large_files(repo.id), repos.states.newest(repo.id)
     signed = _sign_changes(store, repos, repo)
     try:
-        if imported:
+        if imported := imported | _pushed_unsigned(
+            store, repos, repo, before[0].state.created if before else 0
+        ):
             SharedLfs(store, repos, Objects(store)).take_back_unsigned(repo, imported)
     except MegalfsError as error:  # the state must still be announced; the next check tries again
         log.warning("%s: %s", repo.name, error)
     return signed
+
+
+def _pushed_unsigned(store: Store, repos: Repos, repo: Repo, since_s: int) -> set[Oid]:
+    """The stored large files of the commits that were pushed since `since_s`, and that the signed refs lack."""
+    git_dir, since = Path(repo.path), time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(since_s))
+    signed = set(repos.refs(repo.id).values())
+    tips = {push.new for push in read_pushes(store.root)[repo.id] if push.time >= since} - signed
+    if not tips:
+        return set()
+    named = referenced(git_dir, [*kinds_of(git_dir, tips), *(f"^{tip}" for tip in signed)])
+    return {oid for oid in named if store.find(oid)}
 
 
 def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
@@ -184,7 +199,13 @@ def _bundle(
         if len(bundles) >= BUNDLES_MAX or _is_heavy(bundles):
             bundles, basis = (), []
         path = repos.bundle_path(f"{repo.id.digest.hex()}-{seq}")
-        has_new = bool(found.refs) and make_bundle(git_dir, path, sorted(found.refs), basis)
+        try:
+            has_new = bool(found.refs) and make_bundle(git_dir, path, sorted(found.refs), basis)
+        except StoreError:  # git fails if a ref was deleted meanwhile
+            if (after := snapshot(git_dir)) == found:
+                raise
+            found = after
+            continue
         after = snapshot(git_dir)
         if after == found:
             if has_new:

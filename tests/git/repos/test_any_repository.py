@@ -203,3 +203,15 @@ def test_a_rename_or_removal_during_a_new_state_stays(tmp_path: Path, work: Path
         with pytest.raises(NotFoundError):
             publish_during(lambda: repos.remove(repo_id))
         assert repos.find(repo_id) is None
+
+
+def test_a_branch_may_be_deleted_while_its_bundle_is_made(work, publish, monkeypatch):
+    git(work, "git branch topic")
+    make_bundle = owner.make_bundle
+
+    def late(*arguments):
+        git(work, "git update-ref -d refs/heads/topic")
+        return make_bundle(*arguments)
+
+    monkeypatch.setattr(owner, "make_bundle", late)
+    assert list(shared_refs(publish(work))) == ["refs/heads/main"]

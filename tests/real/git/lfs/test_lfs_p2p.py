@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -538,6 +539,29 @@ def test_a_large_file_that_came_and_went_between_two_checks_is_withdrawn(new, ha
         ann.with_node()
     ann.ok("repo", "sync")
     assert [is_given(ann, old), asks(ann, hasty)] == [True, False]
+
+
+def test_a_pushed_large_file_is_withdrawn_if_its_branch_was_never_signed(new):
+    """The owner's git deletes the branch at the end of the push, so no state has it."""
+    ann, bob, hasty, shown = new("ann"), new("bob"), content(3, 50_000), content(4, 50_000)
+    work = ann.repository({"first.bin": b"first"})
+    (wrapper := ann.directory / "bin" / "git").parent.mkdir()
+    git = shutil.which("git")
+    wrapper.write_text(
+        f'#!/bin/sh\n{git} "$@" || exit\n'
+        f'case "$*" in *receive-pack*) {git} -C {work} update-ref -d refs/heads/hasty; esac\n'
+    )
+    wrapper.chmod(0o755)
+    ann.environ |= {"PATH": f"{wrapper.parent}:{ann.environ['PATH']}", "MEGALFS_SYNC_INTERVAL_S": "3600"}
+    ann.share(work, "--allow", bob.key)
+    ann.with_node().ok("repo", "sync")
+    bob.git("clone", "-q", f"{ann.url()}?addr={ann.addr}", clone := bob.directory / "clone")
+    bob.commit(clone, {"a.bin": shown})
+    bob.commit(clone, {"b.bin": hasty})
+    bob.git("push", "origin", "HEAD~1:refs/heads/shown", "HEAD:hasty", cwd=clone)
+    wait_until(lambda: not ann.git("branch", "--list", "hasty", cwd=work), "the branch is deleted")
+    ann.ok("repo", "sync")
+    assert [is_given(ann, shown), is_given(ann, hasty)] == [True, False]
 
 
 def test_a_large_file_that_moves_to_a_private_repository_becomes_private(new):
