@@ -1,4 +1,4 @@
-"""Lets the temporary root of a pull find the files of a root that is read-only or full."""
+"""Lets the temporary root of a pull use the key and the files of a root that is read-only or full."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import shutil
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from megalfs.errors import MegalfsError
 from megalfs.store.record_log import LOG_NAME
 from megalfs.store.root import REPOS_NAME
 
@@ -15,10 +16,13 @@ if TYPE_CHECKING:
 
 
 def borrow_records(source: Root, target: Root) -> None:
-    """Gives a new root the records from which it builds its index. The key is not copied.
+    """Gives a new root the key, and the records from which it builds its index.
 
     The access rules come first, and an error ends the copying, so private files stay private.
     """
+    with suppress(OSError, MegalfsError):
+        if source.load_key() is not None:  # a symlink, so that a killed pull leaves no secret behind
+            (target.host / "key.pem").symlink_to(source.host / "key.pem")
     with suppress(OSError):
         with suppress(FileNotFoundError):
             shutil.copyfile(source.host / REPOS_NAME, target.host / REPOS_NAME)

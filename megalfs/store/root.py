@@ -496,8 +496,11 @@ def _take_over(path: Path, maker: str, machine: str) -> str:
     """Assigns a root on a local disk to this machine. Returns the machine that owns it afterwards.
 
     The previous machine keeps the root while its node runs, since two containers may share one directory.
+    Every machine may use the records of a read-only root, since no node can start on it.
     """
-    if not os.access(path, os.W_OK) or _is_in_use(path):
+    if not os.access(path, os.W_OK):
+        return machine
+    if _is_in_use(path):
         return maker
     marker, beside = path / "root.json", path / f".root.json.{nonce()}.tmp"
     made = marker.stat()

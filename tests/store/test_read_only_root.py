@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -44,6 +45,15 @@ def test_reading_commands_work(read_only: Megalfs, tmp_path: Path) -> None:
     assert "2 files" in read_only.ok("status").out
 
 
+def test_another_machine_reads_the_records(read_only: Megalfs, tmp_path: Path) -> None:
+    """Each container has a new id, and cannot take over a volume that is mounted read-only."""
+    (read_only.root / "root.json").write_text(json.dumps({"version": 1, "machine": "f" * 32}))
+    assert "good" in read_only.ok("ls").out
+    read_only.ok("pull", "one", "-o", tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == b"good" * 1000
+    assert read_only.run("node", "start").code == 7
+
+
 def test_writing_commands_report_the_read_only_root(read_only: Megalfs, tmp_path: Path) -> None:
     for argv in (("pin", "one"), ("publish", tmp_path / "changed"), ("node", "start")):
         done = read_only.run(*argv)
@@ -70,6 +80,24 @@ def test_a_pull_finds_the_files_of_the_record_log(read_only: Megalfs, tmp_path: 
     read_only.ok("pull", oid, "-o", tmp_path / "copy")
     assert {path.name: path.read_bytes() for path in (tmp_path / "copy").iterdir()} == contents
     assert (read_only.root / "places" / LOG_NAME).read_bytes() == log
+
+
+def test_a_pull_has_the_key_of_the_root(read_only: Megalfs, tmp_path: Path) -> None:
+    (tmp_path / "private").write_text("private")
+    key = read_only.ok("auth", "show", "-q").out.strip()
+    with closing(Megalfs(tmp_path / "owner")) as owner:
+        oid = owner.ok("publish", tmp_path / "private", "--reader", key, "--json").records[0]["oid"]
+        node = owner.seed(tmp_path / "private")
+        read_only.ok("pull", oid, "--peer", node.address, "-o", tmp_path / "copy")
+    assert (tmp_path / "copy").read_text() == "private"
+
+
+def test_a_pull_does_without_an_unusable_key(read_only: Megalfs, tmp_path: Path) -> None:
+    """The user cannot correct the mode on a read-only mount."""
+    oid = read_only.ok("info", "one", "--json").records[0]["oid"]
+    (read_only.root / "key.pem").chmod(0o640)
+    read_only.ok("pull", oid, "-o", tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == b"good" * 1000
 
 
 def test_a_pull_to_another_disk_works_while_the_root_is_full(megalfs: Megalfs, tmp_path: Path) -> None:
