@@ -70,10 +70,18 @@ log = logging.getLogger(__name__)
 logging.getLogger("megalfs").addHandler(logging.NullHandler())
 
 
-def listed(*given: Texts) -> tuple[str, ...]:
+def listed(*given: Texts | None) -> tuple[str, ...]:
     """Also accepts objects that stand for their text, such as a Path, or the key and the peers of a link."""
-    lists = ([each] if isinstance(each, str) or not isinstance(each, Iterable) else each for each in given)
+    values = (each for each in given if each is not None)
+    lists = ([each] if isinstance(each, str) or not isinstance(each, Iterable) else each for each in values)
     return tuple(str(text) for texts in lists for text in texts)
+
+
+def _listed_keys(*given: Texts | None) -> tuple[str, ...]:
+    """As `listed`, but refuses None: a key from an unset variable must not make a file public."""
+    if any(each is None for each in given):
+        raise ConfigError("a key is None", hint="pass a key, or leave the argument out")
+    return listed(*given)
 
 
 def settings_with(**given: object) -> Settings:
@@ -255,7 +263,7 @@ async def pull_async(
         dest=None if dest is None else _path(dest),
         is_dest_directory=dest is not None and os.fspath(dest).endswith(os.sep),
         sources=_sources(
-            listed(peer, peers), tracker, listed(origin, origins), _keys(listed(key, keys), root)
+            listed(peer, peers), tracker, listed(origin, origins), _keys(_listed_keys(key, keys), root)
         ),
         force=force,
         listen=None if listen is None else settings.listen,
@@ -378,7 +386,7 @@ def publish(
             peers=own_addresses(store.root, settings_with()),
             progress=add,
             at=begin,
-            readers=_readers(_keys(listed(reader, readers), root)),
+            readers=_readers(_keys(_listed_keys(reader, readers), root)),
             exclude=patterns,
         )
 
@@ -432,6 +440,7 @@ async def publish_async(
     on_progress: Progress | None = None,
 ) -> PublishedLink:
     """As `publish`, for a program with an event loop."""
+    keys = _listed_keys(reader, readers)
 
     def work(stop: asyncio.Event, tell: Progress) -> Coroutine[Any, Any, PublishedLink]:
         def go_on(now: Snapshot) -> None:
@@ -444,7 +453,7 @@ async def publish_async(
             path,
             name=name,
             chunk_size=chunk_size,
-            reader=listed(reader, readers),
+            reader=keys,
             exclude=exclude,
             root=root,
             on_progress=go_on,

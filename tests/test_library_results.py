@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 
@@ -32,6 +33,22 @@ def test_an_unpublished_path_does_not_refuse_its_directory(tmp_path: Path) -> No
     os.mkfifo(tmp_path / "run" / "sockets" / "fifo")
     megalfs.unpublish(tmp_path / "run" / "sockets")
     assert megalfs.publish(tmp_path / "run").files == 1
+
+
+def test_none_is_an_option_that_was_not_given(tmp_path: Path) -> None:
+    (tmp_path / "run" / "None").write_text("n")
+    published = megalfs.publish(tmp_path / "run", exclude=None)
+    megalfs.pull(published, tmp_path / "copy", peer=None, tracker=None, origin=None, discover=False)
+    assert (tmp_path / "copy" / "None").read_text() == "n"
+
+
+@pytest.mark.parametrize("name", ["reader", "readers"])
+def test_a_reader_of_none_publishes_nothing(tmp_path: Path, name: str) -> None:
+    """`reader=os.environ.get("KEY")` must not make a file public."""
+    with pytest.raises(megalfs.UsageError):
+        megalfs.publish(tmp_path / "run", **{name: None})
+    with pytest.raises(megalfs.UsageError):
+        asyncio.run(megalfs.publish_async(tmp_path / "run", **{name: None}))
 
 
 def test_exclude_may_be_a_generator(tmp_path: Path) -> None:
