@@ -279,7 +279,7 @@ class Remotes:
             found, is_private = await _holders(connection.remote, oid)
             if not is_private:
                 self._private[url] = None
-            elif self._private.get(url) is None:
+            elif not await asyncio.to_thread(self._knows_readers, url):
                 remote = await self._links.open(
                     url.peer, STATE, f"{url.repo}#0", addresses=url.addresses, via=url.via
                 )
@@ -288,6 +288,10 @@ class Remotes:
         except BaseException:
             await self._disconnect(connection)
             raise
+
+    def _knows_readers(self, url: RepoUrl) -> bool:
+        """Whether a remote's readers are recorded. They are dropped while its repository is public. Blocks."""
+        return (repo := self._private.get(url)) is not None and bool(self._repos.access.readers(repo))
 
     async def _connect(self, connection: _Connection, url: RepoUrl) -> None:
         now = asyncio.get_running_loop().time()
@@ -365,7 +369,8 @@ async def _open_directly(
 async def _readers_of(repos: Repos, own: NodeKey, remote: PeerStream) -> RepoId:
     """Records a private repository's owner-signed access list from a `state` stream, and returns its id.
 
-    Nothing needs recording if we own the repository or already store its states.
+    Nothing needs recording if we own the repository. A copy takes its readers from its stored states. However, the
+    owner's answer overrules a public state, since gossip does not carry private ones.
     """
     try:
         async with asyncio.timeout(SILENCE_S_MAX):
@@ -376,7 +381,8 @@ async def _readers_of(repos: Repos, own: NodeKey, remote: PeerStream) -> RepoId:
         await remote.close()
 
     def note() -> None:
-        if state.creator != own and not repos.states.newest(state.repo):
+        is_outdated = remote.link.peer == state.creator and not repos.access.readers(state.repo)
+        if state.creator != own and (is_outdated or not repos.states.newest(state.repo)):
             # The owner may have just made the repository private, without having signed that yet.
             repos.access.set_readers(state.repo, (state.creator, *state.readers))
 

@@ -564,6 +564,26 @@ def test_a_pushed_large_file_is_withdrawn_if_its_branch_was_never_signed(new):
     assert [is_given(ann, shown), is_given(ann, hasty)] == [True, False]
 
 
+def test_large_files_follow_the_readers_before_a_copy_has_the_private_state(new):
+    """Bob hears no gossip, so only `repo sync` brings him a state."""
+    ann, bob = new("ann").with_node(), new("bob", MEGALFS_SYNC_INTERVAL_S="3600").with_node()
+    ann.share(work := ann.repository({"first.bin": b"first"}), "--allow", bob.key)
+    bob.git("clone", "-q", f"{ann.url()}?addr={ann.addr}", clone := bob.directory / "clone")
+    wait_until(lambda: "work: state" in bob.run("repo", "sync").out, "Bob has a copy")
+    for turn in (1, 2):
+        pushed, pulled = content(turn, 50_000), content(10 + turn, 1_500_000)
+        ann.share(work, "--reader", bob.key)
+        ann.commit(work, {"pulled.bin": pulled})
+        bob.git("pull", "-q", "--rebase", cwd=clone)
+        bob.commit(clone, {"pushed.bin": pushed})
+        bob.git("push", "origin", f"HEAD:topic{turn}", cwd=clone)
+        assert [is_given(bob, pushed), is_given(bob, pulled)] == [False, False]
+        ann.share(work, "--reader", "all")
+        for each in (ann, bob):
+            each.ok("repo", "sync")
+        assert [is_given(bob, pushed), is_given(bob, pulled)] == [True, True]
+
+
 def test_a_large_file_that_moves_to_a_private_repository_becomes_private(new):
     ann, bob, weights = new("ann"), new("bob"), content(3, 50_000)
     work = ann.repository({"first.bin": b"first"})
