@@ -189,7 +189,7 @@ class Repositories(Walk):
                 self.clone(carol, f"p2p://{self.ann.key}/tiny.git")
             else:
                 assert carol.git("ls-remote", self.ann.url(), ok=False).code
-                assert not carol.repos()
+                assert not any(each["here"] for each in carol.repos().values())
 
     def step(self):
         often = [

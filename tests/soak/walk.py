@@ -55,9 +55,7 @@ class Walk:
                 cls(directory, seed).run(args.steps)
             except Exception as error:  # noqa: BLE001 - the other rounds go on
                 code = 1
-                print(
-                    f"seed {seed} failed in {directory}:", *traceback.format_exception_only(error), flush=True
-                )
+                print(f"seed {seed} failed in {directory}:", *traceback.format_exception(error), flush=True)
             else:
                 shutil.rmtree(directory)
                 print(f"seed {seed} passed", flush=True)
