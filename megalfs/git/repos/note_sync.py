@@ -46,7 +46,7 @@ EXCHANGES_MAX = 32  # at once; a peer accepts 256 streams of all kinds
 EACH_S_MIN = 0.25  # average per repository: with many repositories, unchanged ones are polled less often
 RETRY_S_MIN = 1.0
 STATE_CHECK_S = 600.0  # a copy asks the owner for its state this often, since gossip may not reach it
-CALL_BACK_S_MAX = 3.0  # the wait for the state of a client, which may be behind NAT
+CALL_BACK_S_MAX = 3.0  # the wait for the state of a client or an owner, which may be unreachable
 
 
 class _ExchangeState:
@@ -168,7 +168,18 @@ class NoteSync:
             peers = await asyncio.to_thread(self._sync_peers, repo, state)
             # Read first: a patch that is opened during the exchange reaches the peer only with the next one.
             count, bundles = state.count, await asyncio.to_thread(self._own_bundles, repo)
-            answers = await asyncio.gather(*(self._try(peer, repo, bundles, count) for peer in peers))
+            owner_done = asyncio.Event()
+
+            async def in_turn(peer: NodeKey) -> int | None:
+                # The owner comes first, since its state may take the others' access away.
+                if peer != repo.creator and repo.creator in peers and repo.creator not in state.silent:
+                    await wait_at_most(CALL_BACK_S_MAX, owner_done)
+                received = await self._try(peer, repo, bundles, count)
+                if peer == repo.creator:
+                    owner_done.set()
+                return received
+
+            answers = await asyncio.gather(*map(in_turn, peers))
             state.silent = {peer for peer, received in zip(peers, answers, strict=True) if received is None}
             state.failures = state.failures + 1 if peers and len(state.silent) == len(peers) else 0
             if state.failures:

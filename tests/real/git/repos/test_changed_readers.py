@@ -21,6 +21,7 @@ from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.versions import PatchVersion
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.formats.hostport import HostPort
+from megalfs.git.repos import note_sync
 from megalfs.git.repos.bundle_sources import BundleSources
 from megalfs.git.repos.mails import bundle_mails
 from megalfs.git.repos.note_sync import NoteSync
@@ -133,6 +134,36 @@ def test_a_copy_learns_without_gossip_that_it_became_private(people, how):
         bob.start("--bootstrap-node", ann.start().bootstrap)
     report(ann, bob)
     assert b"confidential" not in notes_at(bob, eve, state.repo)
+
+
+def test_a_readers_own_note_waits_for_the_state_of_the_owner(people):
+    """Eve has a copy from the public time. Bob hears no gossip, and writes his issue offline."""
+    ann, bob, eve = people
+    state = shared(ann.start(), path := ann.repository())
+    for user in (bob, eve):
+        user.start().git("clone", "-q", ann.url(), "work")
+        user.until("tiny", here=True)
+    bob.stop()
+    shared(ann, path, "--reader", bob.key)
+    bob.megalfs.ok("issue", "new", "--repo", "tiny", "-m", "confidential")
+    bob.megalfs.ok("name", "set", "eve", eve.bootstrap)
+    exchange, ended = NoteSync._exchange, set()
+
+    async def with_distant_owner(self, peer, repo):
+        try:
+            await asyncio.sleep(0.5 * (peer == repo.creator))
+            return await exchange(self, peer, repo)
+        finally:
+            ended.add(str(peer))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(note_sync, "CALL_BACK_S_MAX", 60)
+        patch.setattr(NoteSync, "_exchange", with_distant_owner)
+        patch.setattr(BundleSources, "holders", lambda *_: [NodeKey.parse(eve.key)])
+        with bob.in_process():
+            wait_until(lambda: ended == {ann.key, eve.key}, "both exchanges end")
+    assert b"confidential" in notes_at(ann, bob, state.repo)
+    assert "confidential" not in eve.megalfs.ok("issue", "--repo", "tiny").out
 
 
 def add_states(owner, path, repo, count):
