@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from random import Random
@@ -26,7 +27,7 @@ from megalfs.core.repos.announcements import (
     announce,
     announce_state,
 )
-from megalfs.core.repos.gossip import Drop, Effect, Gossip, GossipParams, Learned, SendFrame
+from megalfs.core.repos.gossip import FUTURE_S_MAX, Drop, Effect, Gossip, GossipParams, Learned, SendFrame
 from megalfs.core.repos.repo_state import SignedState
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.signing import SigningKey
@@ -158,7 +159,13 @@ class GossipDriver:
         self._perform(self.gossip.publish(_now(), announcement))
 
     def _time_ms(self) -> int:
-        """A strictly increasing timestamp, even if the clock goes back."""
+        """A strictly increasing timestamp, unless the clock goes back so far that peers would refuse it."""
+        if self._last_time_ms / 1000 > _now() + FUTURE_S_MAX:
+            self._last_time_ms = 0
+            self.gossip.clock_set_back()
+            self._own = {
+                subject: (-math.inf, body) for subject, (_, body) in self._own.items()
+            }  # all are due
         self._last_time_ms = max(int(_now() * 1000), self._last_time_ms + 1)
         return self._last_time_ms
 

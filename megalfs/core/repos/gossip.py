@@ -205,10 +205,14 @@ class Gossip:
         frame = _frame(announcement, ttl=self._params.ttl)
         return [SendFrame(peer, frame) for peer in self._peers]
 
+    def clock_set_back(self) -> None:
+        """Forgets our own dated announcements. Their successors would count as replays."""
+        self._forget(lambda each: each.key == self._own)
+
     def tick(self, now: float) -> list[Effect]:
         """Runs once per interval: expires old announcements and sends our digest to the neighbours."""
-        self._seen = {each: at for each, at in self._seen.items() if now - at < self._params.seen_s}
-        self._forget(now)
+        self._seen = {each: at for each, at in self._seen.items() if 0 <= now - at < self._params.seen_s}
+        self._forget(lambda each: not -FUTURE_S_MAX <= now - each.time / 1000 <= AGE_S_MAX)
         frame = self._digest_frame()
         self.counters["sent"] += len(self._peers)
         return [SendFrame(peer, frame) for peer in self._peers]
@@ -294,7 +298,7 @@ class Gossip:
             if verdict is Verdict.FORK:
                 self.counters["equivocation"] += 1
                 beside = before
-        elif before and new.time <= before[0].time:
+        elif before and new.time <= before[0].time <= (now + FUTURE_S_MAX) * 1000:  # our clock may go back
             return "replayed"
         if not origin.bucket.take(now, 1):
             return "too_many"
@@ -346,10 +350,10 @@ class Gossip:
             origin.size += size
             self._size += size
 
-    def _forget(self, now: float) -> None:
+    def _forget(self, is_over: Callable[[Announcement], bool]) -> None:
         for key, origin in list(self._origins.items()):
             for place, announcements in list(origin.known.items()):
-                if place[0] != "state" and now - announcements[0].time / 1000 > AGE_S_MAX:
+                if place[0] != "state" and is_over(announcements[0]):
                     del origin.known[place]
                     self._grow(origin, -_size_of(announcements))
                     origin.counts[place[0]] -= 1
@@ -374,7 +378,7 @@ class Gossip:
     def _ask(
         self, now: float, peer: NodeKey, state: _GossipPeer, digests: Iterable[tuple[NodeKey, bytes]]
     ) -> list[Effect]:
-        state.asked = {each: at for each, at in state.asked.items() if now - at < ASK_AGAIN_S}
+        state.asked = {each: at for each, at in state.asked.items() if 0 <= now - at < ASK_AGAIN_S}
         missing = [
             (key, digest)
             for key, digest in digests
