@@ -68,6 +68,7 @@ class LastAnswers:
     def record(self, place: HostPort | str, error: MegalfsError | None) -> None:
         """Records the result of a request. "Not found" counts as an answer; a refusal or other error does not."""
         where = str(place)
+        self._started = min(self._started, self._clock())  # the clock may have been set back
         if isinstance(error, OwnNodeError):  # a shared list of peers or trackers may name this node
             self._why.pop(where, None)
             self._answering.discard(where)
@@ -81,7 +82,7 @@ class LastAnswers:
                 self._why[where] = str(error)
             else:
                 self._why.pop(where, None)
-            if is_outage or self._clock() > self._at[where] + 2 * SILENT_S:
+            if is_outage or abs(self._clock() - self._at[where]) > 2 * SILENT_S:
                 self._answering.discard(where)
             return
         self._last = int(self._clock())
@@ -98,15 +99,16 @@ class LastAnswers:
 
     def silent(self) -> list[LastAnswer]:
         """The sources that have not answered requests for a while."""
-        now = self._clock()
-        return [each for each in self.all() if each.why and now > max(each.at, self._started) + SILENT_S]
+        return [each for each in self.all() if each.why and self._silent_s(each) > SILENT_S]
 
     def silence(self) -> dict[str, float]:
         """The seconds since each source last answered; 0 if it answered the latest request."""
+        return {each.place: round(self._silent_s(each)) if each.why else 0 for each in self.all()}
+
+    def _silent_s(self, answer: LastAnswer) -> float:
+        """The seconds since an answer or the start. Dates in the future confirm nothing."""
         now = self._clock()
-        return {
-            each.place: round(now - max(each.at, self._started)) if each.why else 0 for each in self.all()
-        }
+        return now - max((at for at in (answer.at, self._started) if 0 < at <= now), default=now)
 
     @property
     def silent_since(self) -> int | None:
@@ -114,4 +116,4 @@ class LastAnswers:
         if self._answering:  # buckets are asked only once a minute
             return None
         last = self._last or int(self._started)
-        return last if self._clock() > last + SILENT_S else None
+        return last if abs(self._clock() - last) > SILENT_S else None

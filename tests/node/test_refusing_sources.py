@@ -51,3 +51,29 @@ def test_a_missing_name_is_no_outage() -> None:
     for other in ((BUCKET, None), (HEAD, None), (HEAD, NotFoundError("no such service"))):
         answers = after_ten_minutes(other, (BUCKET, NotAuthorisedError("no s3:ListBucket")))
         assert (answers.silent_since, answers.silent()) == (None, [])
+
+
+@pytest.mark.parametrize("answers_again", [False, True])
+def test_an_outage_is_reported_after_the_clock_was_set_back(answers_again: bool) -> None:
+    now = 9000.0
+    answers = LastAnswers([str(HEAD)], clock=lambda: now)
+    answers.record(HEAD, None)
+    now = 1000.0
+    if answers_again:
+        answers.record(HEAD, None)
+    answers.record(HEAD, TemporaryError("no route"))
+    assert answers.silent() == []
+    now += 600
+    assert answers.silence() == {str(HEAD): 600}
+    assert [each.why for each in answers.silent()] == ["no route"]
+    assert answers.silent_since == (1000 if answers_again else 9000)
+
+
+def test_a_machine_that_starts_offline_in_1970_confirms_nothing() -> None:
+    now = 20.0
+    answers = LastAnswers([str(HEAD)], clock=lambda: now)
+    answers.recall({str(HEAD): 1_800_000_000})
+    now += 600
+    answers.record(HEAD, TemporaryError("no route"))
+    assert answers.silent_since == 1_800_000_000
+    assert answers.silence() == {str(HEAD): 600}
