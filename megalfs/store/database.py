@@ -10,7 +10,6 @@ import fcntl
 import os
 import sqlite3
 import threading
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -91,6 +90,9 @@ def ask_for_locks(fd: int) -> None:
 
 
 def _remove_stale(lock: Path) -> None:
+    """Uses the file server's clock, since ours may differ. A lock from the future predates a step of that clock."""
+    from megalfs.store.claim import silence_s
+
     with suppress(OSError):
-        if time.time() - lock.stat().st_mtime > LOCK_AGE_S_MAX:  # noqa: TID251 - a file's time
+        if lock.exists() and abs(silence_s(lock)) > LOCK_AGE_S_MAX:
             lock.rmdir()
