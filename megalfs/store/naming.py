@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 
 NAME_LIFE_S = 366 * 86400  # a name expires a year after it was last published
 CLOCK_S = 60  # clocks of machines differ by seconds
+CLOCK_SET_S = 1_735_689_600  # 2025-01-01; an earlier date comes from a clock that was never set
 
 
 def sign_name(
@@ -44,10 +45,16 @@ def sign_name(
     now_s = int(time.time())  # noqa: TID251 - a record's dates are read on other machines
     if known is not None and known.record.seq > now_s + CLOCK_S:
         log.warning(
-            "this machine's clock is behind: it says %s, and '%s' was published at %s",
+            "this machine's clock is behind, or was ahead earlier: it says %s, and '%s' was published at %s",
             _date(now_s),
             escape_for_terminal(meaning.name),
             _date(known.record.seq),
+        )
+    elif now_s < CLOCK_SET_S and not is_withdrawn:
+        log.warning(
+            "this machine's clock says %s, so others will refuse '%s' as expired; set the clock and publish again",
+            _date(now_s),
+            escape_for_terminal(meaning.name),
         )
     # Using the clock keeps a root that lost its records from restarting below a seq that peers have seen.
     seq = max(now_s, known.record.seq + 1 if known is not None else 0)

@@ -106,3 +106,16 @@ def test_removing_a_version_removes_its_partials(tmp_path: Path, kind: str) -> N
     ):
         remove_version(store, version)
     assert not list((tmp_path / ".versions").iterdir())
+
+
+def test_a_first_name_signed_in_1970_is_warned_of(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Store(Root.open(tmp_path, create=True)) as store:
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", lambda: 100.0)
+            sign_name(store, MEANING)
+        assert "clock says 1970-01-01" in caplog.text
+        caplog.clear()
+        assert not sign_name(store, MEANING).record.is_expired(time.time())
+        assert not caplog.text
