@@ -313,12 +313,13 @@ class Root(Struct, frozen=True):
 
         path = self.host / "key.pub"
         with suppress(OSError, UnicodeDecodeError, UsageError):
-            if path.stat().st_mtime_ns >= (self.host / "key.pem").stat().st_mtime_ns:
+            secret = (self.host / "key.pem").stat()  # a restored key keeps its mtime
+            if path.stat().st_mtime_ns >= max(secret.st_mtime_ns, secret.st_ctime_ns):
                 return NodeKey.parse(path.read_text(encoding="ascii").strip())
         public = self.load_or_create_key().public
         if self.is_read_only:
             return public
-        with map_os_errors(f"cannot write {str(path)!r}"):
+        with suppress(OSError):  # it is only a cache, and the disk may be full
             write_atomic(path, f"{public}\n".encode("ascii"))
         return public
 

@@ -147,6 +147,15 @@ def test_a_root_that_disappears_is_noticed_and_not_made_anew(tmp_path: Path) -> 
     assert not root.path.exists()
 
 
+def test_a_key_that_is_restored_with_its_date_is_shown(tmp_path: Path) -> None:
+    backup, root = (Root.open(tmp_path / name, create=True) for name in ("backup", "new"))
+    assert backup.public_key() != root.public_key()
+    os.utime(backup.host / "key.pem", (1, 1))
+    os.utime(root.host / "key.pub", (2, 2))
+    shutil.copy2(backup.host / "key.pem", root.host)
+    assert root.public_key() == backup.public_key()
+
+
 def test_the_key_is_made_once_and_openssl_reads_it(tmp_path: Path) -> None:
     root = Root.open(tmp_path / "r", create=True)
     assert root.load_key() is None
