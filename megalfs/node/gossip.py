@@ -163,9 +163,8 @@ class GossipDriver:
         if self._last_time_ms / 1000 > _now() + FUTURE_S_MAX:
             self._last_time_ms = 0
             self.gossip.clock_set_back()
-            self._own = {
-                subject: (-math.inf, body) for subject, (_, body) in self._own.items()
-            }  # all are due
+            # All announcements are due.
+            self._own = {subject: (-math.inf, body) for subject, (_, body) in self._own.items()}
         self._last_time_ms = max(int(_now() * 1000), self._last_time_ms + 1)
         return self._last_time_ms
 

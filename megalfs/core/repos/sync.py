@@ -11,7 +11,7 @@ The caller passes in all inputs, including `now`. So the same code runs on a vir
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.announcements import FileBody, RepoBody
@@ -171,6 +171,10 @@ class SyncSchedule:
         count = self._failures.get(repo, (0, now))[0] + 1
         pause = min(BAD_S_MAX if is_bad else RETRY_S_MAX, RETRY_S_MIN * 2.0 ** min(count, 16))
         self._failures[repo] = (count, now + pause)
+
+    def keep_only(self, repos: Container[RepoId]) -> None:
+        """Forgets the retries of removed repositories, which would stay due and shorten every pause."""
+        self._failures = {repo: each for repo, each in self._failures.items() if repo in repos}
 
     def pause_s(self, now: float) -> float:
         """The seconds until the next round or the earliest retry."""

@@ -130,6 +130,7 @@ class RepoSync:
         """One round; a repository that fails does not block the others."""
         repos = await asyncio.to_thread(self._repos.all)
         self._withdraw_removed(repos)
+        self._rounds.keep_only({repo.id for repo in repos})
         if not is_external:
             await asyncio.to_thread(self._name_private, repos)
             await asyncio.to_thread(self._warn_of_other_readers, repos)
@@ -395,7 +396,8 @@ class RepoSync:
             self.moved(repo)
         if states[0].state.readers:
             return row, states[0]  # its owner is asked again in every round
-        if can_seed and announced_seq(self._p2p.gossip.gossip, repo) <= states[0].state.seq:
+        is_gone = await asyncio.to_thread(self._repos.is_gone, repo)  # it may return as a private one
+        if can_seed and not is_gone and announced_seq(self._p2p.gossip.gossip, repo) <= states[0].state.seq:
             self._rounds.settled(repo)
         else:
             self._rounds.failed(self._node.now(), repo)

@@ -111,3 +111,12 @@ def test_the_schedule_skips_settled_repositories_and_backs_off_after_failures() 
     assert pauses == [4, 8, 16, 32, 64, 128, 256, 512, *[RETRY_S_MAX] * 4]
     rounds.changed(repo)
     assert (rounds.is_due(now, repo), rounds.pause_s(now)) == (True, 60.0)
+
+
+def test_a_removed_repository_does_not_shorten_the_pause() -> None:
+    schedule = SyncSchedule(60)
+    schedule.failed(0, ONE.state.repo)
+    schedule.keep_only({ONE.state.repo})
+    assert schedule.pause_s(100) < 60
+    schedule.keep_only(())
+    assert schedule.pause_s(100) == 60

@@ -166,6 +166,17 @@ def test_a_readers_own_note_waits_for_the_state_of_the_owner(people):
     assert "confidential" not in eve.megalfs.ok("issue", "--repo", "tiny").out
 
 
+def test_a_copy_follows_a_removed_repository_that_returns_as_a_private_one(people):
+    ann, bob, _ = people
+    state = shared(ann.start(), path := ann.repository())
+    bob.start("--bootstrap-node", ann.bootstrap, "-vv").until("tiny", here=True)
+    ann.megalfs.ok("repo", "remove", "tiny")
+    wait_until(lambda: bob.running.err.count("no state from") > 1, "Bob asks in vain, and asks again")
+    tip = ann.commit(path, "new", "private")
+    assert shared(ann, path, "--reader", bob.key).repo == state.repo
+    bob.until_commit("tiny", tip)
+
+
 def add_states(owner, path, repo, count):
     with Store(root_of(owner)) as store, closing(Repos(store.root)) as repos:
         for number in range(count):
