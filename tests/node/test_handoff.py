@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from tempfile import mkdtemp
+from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from helpers_store import make_store, random_bytes
@@ -30,6 +32,7 @@ from megalfs.node.handoff.protocol import (
 from megalfs.node.handoff.receiver import _open, _Search, receive
 from megalfs.node.handoff.sender import SendingNode
 from megalfs.node.node import PeerNode
+from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.questions import Held, WantedBlob
 from megalfs.store.publishing import publish_link
@@ -163,3 +166,23 @@ def test_a_sender_that_was_away_is_asked_again(
             assert (await _open(bob, *await search.run((), 20))).name == "plan"
 
     asyncio.run(main())
+
+
+def test_a_receiver_that_has_all_bytes_needs_no_sender(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with sending(tmp_path) as (sender, tracker, _):
+            run = PullSet.run
+
+            async def finish_slowly(*arguments: Any) -> None:
+                await run(*arguments)
+                await sender.close()
+                monkeypatch.setattr(sender, "close", AsyncMock())  # a node closes only once
+
+            monkeypatch.setattr(PullSet, "run", finish_slowly)
+            monkeypatch.setattr("megalfs.node.handoff.receiver.INTERVAL_S", 0)
+            await fetch(sender.code, tracker, tmp_path / "got")
+
+    asyncio.run(main())
+    assert (tmp_path / "got").read_bytes() == CONTENT

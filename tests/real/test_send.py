@@ -67,10 +67,10 @@ def test_send_fails_if_the_receiver_cannot_write_to_stdout(new_node, fault) -> N
     assert "the receiver gave up" in sender.wait().err
 
 
-def start_sending(new_node, path: Path) -> tuple[Running, list[str]]:
+def start_sending(new_node, path: Path, *more: str) -> tuple[Running, list[str]]:
     """A sender, and the arguments that receive from it."""
     flags = ["--tracker", f"http://{new_node('relay').serve('tracker').address}"]
-    sender = new_node("ann").start("send", path, *flags)
+    sender = new_node("ann").start("send", path, *flags, *more)
     wait_until(lambda: "\n" in sender.out, "the code")
     return sender, ["receive", sender.out.strip(), *flags]
 
@@ -116,3 +116,18 @@ def test_a_closed_terminal_leaves_no_copy_of_stdin(new_node, tmp_path: Path) -> 
     sender.process.send_signal(signal.SIGHUP)
     assert sender.wait().code != 0
     assert not list(temporary.iterdir())
+
+
+@pytest.mark.parametrize("sent", ["films", "films/film"])
+def test_the_receiver_ends_when_the_sender_is_stopped(new_node, tmp_path: Path, sent: str) -> None:
+    for name in ("films", "got"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "films/film").write_bytes(os.urandom(20_000_000))
+    sender, receive = start_sending(new_node, tmp_path / sent, "--limit-up", "500K")
+    receiver = new_node("bob").start(*receive, "-o", tmp_path / "got")
+    wait_until(lambda: any((tmp_path / "got").rglob("*film*")), "the transfer begins")
+    assert sender.stop(signal.SIGINT).code == 130
+    done = receiver.wait(timeout_s=45)
+    assert done.code == 5
+    assert "the sender stopped" in done.err
+    assert "a new code" in done.err

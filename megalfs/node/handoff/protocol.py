@@ -1,4 +1,4 @@
-"""The code, and the three calls from a receiver to a sender.
+"""The code, and the calls between a receiver and a sender.
 
 A code is a public number and three secret words. The number only finds the sender: trackers list it like a blob. The
 whole code is the password of a SPAKE2 exchange whose identities are the two keys that TLS has proven, so a relay in the
@@ -7,6 +7,7 @@ middle cannot complete it. The receiver proves the shared secret first. Each sid
     send-begin      both SPAKE2 messages
     send-open       the receiver's proof; the link, with the sender's proof
     send-report     progress, and finally the outcome
+    send-stop       the only call of the sender: it ends before the transfer does
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from megalfs.errors import RemoteProtocolError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.node.calls import Digest32
 
-BEGIN, OPEN, REPORT = "send-begin", "send-open", "send-report"
+BEGIN, OPEN, REPORT, STOP = "send-begin", "send-open", "send-report", "send-stop"
 WORD_COUNT = 3  # of BIP 39's 2,048 English words: one guess succeeds once in 8 billion times
 
 PakeMessage = Annotated[bytes, Meta(min_length=33, max_length=33)]
@@ -119,3 +120,7 @@ class SendReport(Struct):
 
     state: ReceiverState
     bytes_verified: Annotated[int, Meta(ge=0)] = 0
+
+
+class SendStop(Struct):
+    """Request and response of `send-stop`."""

@@ -27,12 +27,14 @@ from megalfs.node.handoff.protocol import (
     BEGIN,
     OPEN,
     REPORT,
+    STOP,
     KeyExchange,
     ReceiverState,
     SendBegin,
     SendCode,
     SendOpen,
     SendReport,
+    SendStop,
     receiver_proof,
     sender_proof,
 )
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from megalfs.config import Settings
     from megalfs.core.tally import Snapshot
     from megalfs.formats.hostport import HostPort
+    from megalfs.node.calls import Asker
     from megalfs.node.pull.request import PullOptions, PullSummary
     from megalfs.store.blobs import Store
 
@@ -179,18 +182,27 @@ async def _pull(
     started, sources = node.now(), Sources(peers=(place,))
     pulls = PullSet(node, replace(options, sources=sources), Path.cwd(), uses_lan=False)
     state: ReceiverState = "pulling"
+    stopped = asyncio.Event()
+
+    async def stop(asker: Asker, question: SendStop) -> SendStop:
+        if asker.key == (await node.hub.connect(place.host, place.port)).key:
+            stopped.set()
+        return question
 
     async def report() -> None:
         now = pulls.snapshot()
         on_progress(now)
+        if stopped.is_set():
+            return
         with suppress(MegalfsError, TimeoutError):
             async with asyncio.timeout(REPORT_S_MAX):
                 await node.calls.ask(place, REPORT, SendReport(state, now.bytes_verified), SendReport)
 
+    node.calls.serve(STOP, SendStop, stop)
     reporting = Tasks()
     reporting.start(_repeat(report))
     try:
-        await pulls.run([str(link)], Names(node.hub, node.record_questions, sources))
+        await _run(pulls, link, Names(node.hub, node.record_questions, sources), stopped)
         summary = pulls.summary(node.now() - started)
         if deliver is not None:
             await deliver(summary)
@@ -208,6 +220,20 @@ async def _pull(
         await reporting.close()
         await report()
     return summary
+
+
+async def _run(pulls: PullSet, link: Link, names: Names, stopped: asyncio.Event) -> None:
+    """Runs the pull. Raises TemporaryError if the sender has stopped while bytes are missing."""
+    task = asyncio.create_task(pulls.run([str(link)], names))
+    try:
+        while not task.done():
+            if stopped.is_set() and not 0 < (now := pulls.snapshot()).bytes_total <= now.bytes_verified:
+                raise TemporaryError("the sender stopped before the transfer was complete")
+            await asyncio.wait({task}, timeout=INTERVAL_S)
+        task.result()
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
 
 
 async def _repeat(work: Callable[[], Awaitable[None]]) -> None:

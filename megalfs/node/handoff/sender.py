@@ -20,11 +20,13 @@ from megalfs.node.handoff.protocol import (
     BEGIN,
     OPEN,
     REPORT,
+    STOP,
     KeyExchange,
     SendBegin,
     SendCode,
     SendOpen,
     SendReport,
+    SendStop,
     receiver_proof,
     sender_proof,
 )
@@ -46,6 +48,7 @@ log = logging.getLogger(__name__)
 CODE_LIFE_S = 600.0
 SILENCE_S_MAX = 120.0  # longer than a pull waits for a lost source
 LAST_ANSWER_S = 0.3  # lets the last answer leave before the connection closes
+STOP_S_MAX = 2.0
 EXCHANGES_MAX = 16
 NUMBER_TRIES = 5
 NEW_CODE = "megalfs send makes a new code"
@@ -138,6 +141,15 @@ class SendingNode(PeerNode):
         await asyncio.sleep(LAST_ANSWER_S)
         if self._error is not None:
             raise self._error
+
+    async def close(self) -> None:
+        """Tells the receiver first, which would otherwise wait for this node as after an outage."""
+        with suppress(MegalfsError, TimeoutError):  # older versions refuse the call
+            async with asyncio.timeout(STOP_S_MAX):
+                for session in list(self.hub.sessions.values()):
+                    if session.key == self._receiver:
+                        await self.calls.ask_session(session, STOP, SendStop(), SendStop)
+        await super().close()
 
     def _end(self, error: MegalfsError | None) -> None:
         self._is_over, self._error, self._receiver = True, error, None
