@@ -20,9 +20,11 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.tally import Snapshot
 from megalfs.errors import NotAuthorisedError, NotFoundError, PolicyError, TemporaryError, UsageError
 from megalfs.formats.hostport import HostPort
+from megalfs.node.calls import Calls
 from megalfs.node.handoff.protocol import (
     BEGIN,
     OPEN,
+    REPORT,
     KeyExchange,
     SendBegin,
     SendCode,
@@ -186,3 +188,27 @@ def test_a_receiver_that_has_all_bytes_needs_no_sender(
 
     asyncio.run(main())
     assert (tmp_path / "got").read_bytes() == CONTENT
+
+
+def test_the_outcome_is_reported_again_after_a_lost_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask, to_lose = Calls.ask_session, {"done"}
+
+    async def lose_once(calls: Calls, session: Any, service: str, question: Any, shape: Any) -> Any:
+        if service == REPORT and question.state in to_lose:
+            to_lose.remove(question.state)
+            session.close("the connection was reset")
+        return await ask(calls, session, service, question, shape)
+
+    monkeypatch.setattr(Calls, "ask_session", lose_once)
+    monkeypatch.setattr("megalfs.node.handoff.receiver.RETRY_S", 0.01)
+    monkeypatch.setattr("megalfs.node.handoff.sender.SILENCE_S_MAX", 0)
+
+    async def main() -> None:
+        async with sending(tmp_path) as (sender, tracker, _):
+            await fetch(sender.code, tracker, tmp_path / "got")
+            await sender.wait()
+
+    asyncio.run(main())
+    assert not to_lose

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 INTERVAL_S = 0.25
 RETRY_S = 1.0
 REPORT_S_MAX = 5.0
+OUTCOME_S_MAX = 20.0  # the user also waits this long if the sender is gone
 # After these, another attempt with the same code would fail too.
 _SENDER_ERRORS = (TemporaryError, IntegrityError, NotFoundError)
 
@@ -192,11 +193,17 @@ async def _pull(
     async def report() -> None:
         now = pulls.snapshot()
         on_progress(now)
-        if stopped.is_set():
-            return
+        # No later report replaces the outcome. After a failure the sender fails too, even if it hears nothing.
+        must_arrive = state in {"done", "declined"}
         with suppress(MegalfsError, TimeoutError):
-            async with asyncio.timeout(REPORT_S_MAX):
-                await node.calls.ask(place, REPORT, SendReport(state, now.bytes_verified), SendReport)
+            async with asyncio.timeout(OUTCOME_S_MAX if must_arrive else REPORT_S_MAX):
+                while not stopped.is_set():
+                    with suppress(TemporaryError):
+                        await node.calls.ask(place, REPORT, SendReport(state, now.bytes_verified), SendReport)
+                        return
+                    if not must_arrive:
+                        return
+                    await asyncio.sleep(RETRY_S)
 
     node.calls.serve(STOP, SendStop, stop)
     reporting = Tasks()
