@@ -29,7 +29,8 @@ FILTERS_MAX = 10  # per subscription; relays refuse long requests
 MESSAGE_BYTES_MAX = 8 << 20
 SLOW_S = (1.0, 2.0, 4.0, 8.0, 16.0)  # pauses before a rate-limited event or query is sent again
 LOGIN = ("auth-required", "restricted")  # prefixes of refusals (NIP-42)
-LATER = ("rate-limited:", "error:")  # prefixes of temporary refusals (NIP-01)
+SLOW_DOWN, FAULT = "rate-limited:", "error:"
+LATER = (SLOW_DOWN, FAULT)  # prefixes of temporary refusals (NIP-01)
 
 PARTS = {"EVENT": 3, "OK": 3, "EOSE": 2, "CLOSED": 2}
 _EVENT_START = re.compile(r'\s*\[\s*"EVENT"\s*,\s*"([^"]*)"\s*,\s*\{')
@@ -160,7 +161,7 @@ class NostrConnection:
 
         Raises:
             NotAuthorisedError: the relay requires a login.
-            TemporaryError: the relay limits the rate, or has an internal error.
+            TemporaryError: the relay limits the rate.
         """
         reason = ""
         for pause_s in (*SLOW_S, None):
@@ -173,7 +174,7 @@ class NostrConnection:
                 return ""
             if not reason.startswith("restricted"):  # it may still take the events of other authors
                 _check_login(answer[3:])
-            if not reason.startswith(LATER):
+            if not reason.startswith(SLOW_DOWN):  # a fault may concern only this event, and may last
                 break
             if pause_s is None:
                 raise TemporaryError(f"it takes no more events for now: {reason}")

@@ -30,7 +30,7 @@ from megalfs.core.repos.notes import (
 )
 from megalfs.core.repos.refs import SHA1_BYTES
 from megalfs.errors import MegalfsError, PolicyError, UsageError
-from megalfs.net.nostr import Filter, NostrConnection, connect_relay
+from megalfs.net.nostr import FAULT, Filter, NostrConnection, connect_relay
 from megalfs.net.tasks import Tasks
 from megalfs.store.note_authors import load_note_author
 
@@ -136,8 +136,9 @@ class RelaySync:
             there |= {note.id for note in came} | {
                 _beside(note.root) for note in came if note.kind == BROADCAST
             }
-            refusal = await self._publish(connection, relay, repo, there) or refusal
-            self.problems[relay] = refusal
+            refused, fault = await self._publish(connection, relay, repo, there)
+            refusal = refused or refusal
+            self.problems[relay] = fault or refusal
             since = began - EARLY_S_MAX
             await connection.wait(
                 self._news[relay], since=since, timeout_s=self._node.settings.sync_interval_s
@@ -168,9 +169,12 @@ class RelaySync:
 
     async def _publish(
         self, connection: NostrConnection, relay: RepoRelay, repo: Repo, there: set[str]
-    ) -> str:
-        """Publishes the events that the relay lacks, and adds them to `there`. Returns any refusal's reason."""
-        refusal = ""
+    ) -> tuple[str, str]:
+        """Publishes the events that the relay lacks, and adds them to `there`.
+
+        Returns the reasons of a refusal and of a fault of the relay, or "". After a fault, the next call tries again.
+        """
+        refusal = fault = ""
         notes = await asyncio.to_thread(self._repos.notes, repo)
         await asyncio.to_thread(notes.add_places, load_note_author(self._node.store.root, self._node.key))
         ours = await asyncio.to_thread(notes.all)
@@ -178,11 +182,15 @@ class RelaySync:
         ours = [note for note in ours if note.id not in copied]
         for note in [*ours, *await asyncio.to_thread(self._shadows, repo, relay, ours, there)]:
             if await asyncio.to_thread(self._repos.access.readers, repo.id):
-                return ""  # it became private meanwhile
+                return "", ""  # it became private meanwhile
             if note.id not in there:
-                refusal = await connection.publish(note) or refusal
-                there.add(note.id)
-        return refusal
+                reason = await connection.publish(note)
+                if reason.startswith(FAULT):
+                    fault = reason
+                else:
+                    refusal = reason or refusal
+                    there.add(note.id)
+        return refusal, fault
 
     async def _read(
         self, connection: NostrConnection, repo: Repo, known: Sequence[Note], since: int
