@@ -114,7 +114,11 @@ class NostrConnection:
                 seen |= page.keys()
                 found |= {identity: note for identity, (_, note) in page.items() if note is not None}
                 oldest = min(created for created, _ in page.values())
+                size = len(page)
                 page = await self._ask({**each, "since": since, "until": oldest})
+                if len(page) >= size > 1 and seen >= page.keys() and oldest > since:
+                    # One second may fill a page. NIP-01 cannot page within it, so continue before it.
+                    page = await self._ask({**each, "since": since, "until": oldest - 1})
         return list(found.values())
 
     async def _ask(self, wanted: Filter) -> dict[str, tuple[int, Note | None]]:

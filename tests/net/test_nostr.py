@@ -212,3 +212,13 @@ def test_a_relay_that_never_answers_is_given_up(monkeypatch):
 
     with create_server(("127.0.0.1", 0)) as silent, pytest.raises(TemporaryError, match="does not answer"):
         asyncio.run(run(silent.getsockname()[1]))
+
+
+@pytest.mark.parametrize("times", [(9, 5, 5, 4, 3), (5, 5, 5, 4, 4, 3), (1, 1, 0, 0)])
+def test_a_second_that_fills_a_page_hides_no_older_event(times: tuple[int, ...]) -> None:
+    async def run() -> list[Note]:
+        events = [json.loads(note(time, str(number)).encode()) for number, time in enumerate(times)]
+        async with running(Store(events, [])) as url, connect_relay(url) as connection:
+            return await connection.ask({"kinds": [ISSUE]})
+
+    assert {each.created_at for each in asyncio.run(run())} == set(times)
