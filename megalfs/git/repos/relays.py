@@ -46,6 +46,7 @@ log = logging.getLogger(__name__)
 BRANCHES = 30618
 ACTIONS = {ISSUE: "issue", PATCH: "request"}  # as events of kind 111 call them
 STAY_S_MAX = 3600.0  # then all events are read again, since an unknown fork may be known by now
+SET_BACK_S_MAX = 86_400  # a relay must not be able to choose any date for our branches
 ROOTS_AT_ONCE = 100  # ids per query; relays refuse long queries
 
 
@@ -184,13 +185,28 @@ class RelaySync:
             if await asyncio.to_thread(self._repos.access.readers, repo.id):
                 return "", ""  # it became private meanwhile
             if note.id not in there:
-                reason = await connection.publish(note)
+                sent = await self._as_newest(connection, note) if note.kind == BRANCHES else note
+                reason = await connection.publish(sent)
                 if reason.startswith(FAULT):
                     fault = reason
                 else:
                     refusal = reason or refusal
                     there.add(note.id)
         return refusal, fault
+
+    async def _as_newest(self, connection: NostrConnection, note: Note) -> Note:
+        """Dates the branches after those that this node published before, since a relay keeps only the newest.
+
+        The clock may have been set back, and two states may be of the same second.
+        """
+        wanted = {"kinds": [BRANCHES], "authors": [note.pubkey], "#d": [note.first("d")]}
+        found = await connection.ask(wanted, since=note.created_at)
+        dates = range(note.created_at, note.created_at + SET_BACK_S_MAX)
+        ours = [each for each in found if each.first("did") == note.first("did") and each.created_at in dates]
+        last = max(ours, key=lambda each: each.created_at, default=note)
+        date = last.created_at if last.tags == note.tags else last.created_at + 1
+        author = load_note_author(self._node.store.root, self._node.key)
+        return author.write(kind=BRANCHES, tags=note.tags[:-1], content="", now=date)  # it adds the last tag
 
     async def _read(
         self, connection: NostrConnection, repo: Repo, known: Sequence[Note], since: int

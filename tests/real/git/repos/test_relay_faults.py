@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +15,7 @@ from helpers_p2p import P2pNode
 from processes import wait_until
 from real.nostr_relay import Relay, relay
 
+from megalfs.git.repos import owner
 from megalfs.net import nostr
 
 __all__ = ["relay"]
@@ -57,3 +60,18 @@ def test_an_event_that_the_relay_cannot_store_blocks_no_other(
         Faulty.is_broken = False
         wait_until(lambda: len(relay.events(kinds=[1621])) == 2, "the issue is sent again")
         wait_until(lambda: "no index" not in listed(), "the refusal is forgotten")
+
+
+def test_branches_are_replaced_after_the_clock_was_set_back(
+    ann: P2pNode, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit_at(now: float) -> None:
+        monkeypatch.setattr(owner, "time", SimpleNamespace(time=lambda: now))
+        branch = ["refs/heads/main", ann.commit(work, "new.txt", ann.head(work))]
+        wait_until(lambda: any(branch in each["tags"] for each in relay.events()), "the relay has the commit")
+
+    ann.share(work := ann.repository())
+    with ann.in_process():
+        ann.megalfs.ok("repo", "relay", "add", relay.url, cwd=work)
+        commit_at(time.time() + 300)
+        commit_at(time.time())
