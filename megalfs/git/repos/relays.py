@@ -131,6 +131,8 @@ class RelaySync:
                 return
             self._news[relay].clear()
             began = _now()
+            if began < since + EARLY_S_MAX:  # the clock was set back, so earlier queries began too late
+                since = 0
             notes = await asyncio.to_thread(self._repos.notes, repo)
             came = await self._read(connection, repo, await asyncio.to_thread(notes.all), since)
             await self._take(relay, repo, notes, came)

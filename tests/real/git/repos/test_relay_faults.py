@@ -15,7 +15,7 @@ from helpers_p2p import P2pNode
 from processes import wait_until
 from real.nostr_relay import Relay, relay
 
-from megalfs.git.repos import owner
+from megalfs.git.repos import owner, relays
 from megalfs.net import nostr
 
 __all__ = ["relay"]
@@ -75,3 +75,22 @@ def test_branches_are_replaced_after_the_clock_was_set_back(
         ann.megalfs.ok("repo", "relay", "add", relay.url, cwd=work)
         commit_at(time.time() + 300)
         commit_at(time.time())
+
+
+def test_notes_that_a_fast_clock_hid_arrive_when_it_is_set_back(
+    ann: P2pNode, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ahead_s, readings = 7200, []
+
+    def now() -> int:
+        readings.append(int(time.time()) + ahead_s)
+        return readings[-1]
+
+    monkeypatch.setattr(relays, "_now", now)
+    ann.share(work := ann.repository())
+    with ann.in_process():
+        ann.megalfs.ok("repo", "relay", "add", relay.url, cwd=work)
+        wait_until(lambda: len(readings) > 1 and bool(relay.events()), "the first sync is over")
+        relay.write(1621, "", ["a", f"30617:{relay.events()[0]['pubkey']}:tiny"], ["subject", "From afar"])
+        ahead_s = 1200  # the right time, 20 minutes later
+        wait_until(lambda: "From afar" in ann.megalfs.ok("issue", cwd=work).out, "the issue arrives")
