@@ -68,13 +68,12 @@ class Repositories(Walk):
     def begin(self, stack):
         self.contents, self.issues = [self.random.randbytes(size) for size in SIZES], {}
         self.ann = ann = stack.enter_context(closing(User(self.directory / "ann"))).online()
-        self.bob = stack.enter_context(
-            closing(User(self.directory / "bob", "--bootstrap-node", ann.bootstrap))
-        )
-        self.bob.online()
+        self.steps.append("begin")
+        options = ["--bootstrap-node", ann.bootstrap] * (self.choose("gossip", "url") == "gossip")
+        self.bob = stack.enter_context(closing(User(self.directory / "bob", *options))).online()
+        self.secret = set(map(oid_of, self.contents))  # no public ref has ever had them
         ann.commit(ann.repository(), ".gitattributes", "*.bin filter=lfs diff=lfs merge=lfs -text\n")
         self.commits = [ann.head(ann.work)]
-        self.steps.append("share")
         self.share()
         self.clone(self.bob)
 
@@ -87,10 +86,28 @@ class Repositories(Walk):
         self.ann.ok("repo", "remove", "tiny")
         self.share()
 
+    def forbid(self):
+        """Bob misses a commit, and is then admitted again."""
+        self.ann.ok("repo", "forbid", "tiny", self.bob.key)
+        self.commit()
+        assert self.is_public or self.bob.git("ls-remote", self.ann.online().url(), ok=False).code
+        self.share()
+
+    def follow_again(self):
+        self.settle()
+        self.bob.ok("repo", "remove", "tiny")
+        self.clone(self.bob)
+
+    def shown(self, user):
+        """The contents that a user's refs make public."""
+        log = user.at_work("log", "-p", "--branches", "--tags", "--", "*.bin") if self.is_public else ""
+        return {oid for oid in map(oid_of, self.contents) if oid in log}
+
     def change(self, user):
         (user.work / self.choose(*NAMES)).write_bytes(self.contents[self.choose(*range(len(SIZES)))])
         user.at_work("add", ".")
         user.at_work("commit", "--allow-empty", "-m", len(self.steps))
+        self.secret -= self.shown(user)
 
     def commit(self):
         self.change(self.ann)
@@ -164,13 +181,15 @@ class Repositories(Walk):
         ann, bob = self.ann.online(), self.bob.online()
         ann.ok("repo", "sync")
         copy = bob.until("tiny", here=True)["path"]
+        if not bob.options:
+            bob.ok("repo", "sync")
         wait_until(lambda: bob.refs(copy) == ann.refs(ann.work), "the copy has the owner's refs")
         bob.ok("repo", "sync")
         for user in (ann, bob):
             wait_until(
                 lambda user=user: user.ok("issue").out.count("\n") == len(self.issues), "issues arrive"
             )
-        shown = ann.at_work("log", "-p", "--branches", "--tags", "--", "*.bin") if self.is_public else ""
+        shown = self.shown(ann)
         for number, oid in enumerate(map(oid_of, self.contents)):
             assert oid in shown or not ann.serves(oid), f"a stranger gets content {number}"
 
@@ -192,28 +211,16 @@ class Repositories(Walk):
                 assert not any(each["here"] for each in carol.repos().values())
 
     def step(self):
-        often = [
-            self.commit,
-            self.commit,
-            self.reset,
-            self.move_ref,
-            self.maintain,
-            self.maintain,
-            self.settle,
-        ]
-        seldom = [
-            self.share,
-            self.share_again,
-            self.prune,
-            self.fetch,
-            self.push,
-            self.patch,
-            self.report,
-            self.visit,
-        ]
-        step = self.random.choice([*often, *often, *seldom])
+        often = [self.commit, self.commit, self.reset, self.move_ref, self.maintain, self.maintain]
+        access = [self.share, self.share, self.share_again, self.forbid, self.follow_again]
+        others = [self.prune, self.fetch, self.push, self.patch, self.report, self.settle, self.visit]
+        step = self.random.choice([*often, *often, *access, *others])
         self.steps.append(step.__name__)
         step()
+        self.secret -= self.shown(self.ann)
+        for user in (self.ann, self.bob):
+            served = [oid for oid in self.secret if user.running and user.serves(oid)]
+            assert self.is_public or not served, f"{user.directory.name} serves private files: {served}"
 
     def finish(self):
         self.steps.append("visit")
