@@ -192,6 +192,7 @@ class Repositories(Walk):
         shown = self.shown(ann)
         for number, oid in enumerate(map(oid_of, self.contents)):
             assert oid in shown or not ann.serves(oid), f"a stranger gets content {number}"
+        wait_until(lambda: not any(map(bob.serves, self.secret)), "Bob hides the files of the private time")
 
     def visit(self):
         self.settle()
@@ -218,9 +219,6 @@ class Repositories(Walk):
         self.steps.append(step.__name__)
         step()
         self.secret -= self.shown(self.ann)
-        for user in (self.ann, self.bob):
-            served = [oid for oid in self.secret if user.running and user.serves(oid)]
-            assert self.is_public or not served, f"{user.directory.name} serves private files: {served}"
 
     def finish(self):
         self.steps.append("visit")

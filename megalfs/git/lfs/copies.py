@@ -21,6 +21,7 @@ from msgspec import Struct
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.pointers import pointers_of
+from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.transfer import Transfer
 from megalfs.git.repos.repo_queue import RepoQueue
 from megalfs.net.tasks import Tasks
@@ -83,6 +84,7 @@ class CopyLfs:
             raise NotFoundError(f"no copy of {repo} is here")
         if not row.is_external:
             raise PolicyError(f"{row.name!r} is shared from here: git-lfs stores its large files")
+        await asyncio.to_thread(SharedLfs(self._node.store, self._repos, self._objects).follow_history, row)
         refs = await asyncio.to_thread(self._repos.refs, repo)
         wanted = await asyncio.to_thread(tip_pointers, Path(row.path), refs)
         missing = [each for each in wanted if not self._node.store.holds(each.oid)]

@@ -24,8 +24,15 @@ def is_shown(git_dir: Path, oid: Oid) -> bool:
 
     Patches do not count, because the author of a patch may know only the object's SHA-256.
     """
-    stamp = refs_stamp(git_dir)  # tips come first: they are requested most, and are faster to list
-    return any(oid in _shown(str(git_dir), stamp, with_history=each) for each in (False, True))
+    return bool(shown_among(git_dir, {oid}))
+
+
+def shown_among(git_dir: Path, oids: set[Oid]) -> set[Oid]:
+    """As `is_shown`, for many objects."""
+    others, stamp = oids, refs_stamp(git_dir)
+    for each in (False, True):  # tips come first: they are requested most, and are faster to list
+        others = others and others - _shown(str(git_dir), stamp, with_history=each)
+    return oids - others
 
 
 @functools.lru_cache(maxsize=64)

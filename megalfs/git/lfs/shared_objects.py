@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from megalfs.errors import MegalfsError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Objects, object_path, storage_of
-from megalfs.git.lfs.pointers import is_shown, referenced
+from megalfs.git.lfs.pointers import is_shown, referenced, shown_among
 from megalfs.git.repos.bundles import index_bundle, scratch_repository
 from megalfs.git.repos.shared import check_present
 from megalfs.store.files import exists, real_path
@@ -138,7 +138,7 @@ class SharedLfs:
             )
 
     def hide(self, repo: Repo, oids: Iterable[Oid]) -> None:
-        """Restricts objects of our repository to our own key while no branch or tag references them. Blocks."""
+        """Restricts objects of a repository to our own key while no branch or tag references them. Blocks."""
         storage = storage_of(Path(repo.path))
         for oid in oids:
             self._repos.access.set_readers(storage, {self._store.root.public_key()})
@@ -165,6 +165,21 @@ class SharedLfs:
             gone = gone and gone - referenced(Path(repo.path), tips, with_history=with_history)
         self._withdraw(repo, gone)
         self._repos.forget_large_files(repo.id, imported)
+
+    def follow_history(self, repo: Repo) -> None:
+        """Opens only those objects of a formerly private repository that its history references. Blocks.
+
+        The others are hidden until a ref names them again.
+        """
+        access, git_dir = self._repos.access, Path(repo.path)
+        hidden = set(access.blobs_of(storage_of(git_dir)))
+        listed = access.blobs_of(repo.id)
+        if hidden and (returned := shown_among(git_dir, hidden.difference(listed))):
+            access.restrict(repo.id, returned)
+        if listed and not access.readers(repo.id):
+            places = ((blob.oid, place) for blob in self._store.blobs(listed) for place in blob.places)
+            stored = {oid for oid, place in places if place.path.name == str(oid)}  # no bundles
+            self._withdraw(repo, stored - shown_among(git_dir, stored))
 
     def _withdraw(self, repo: Repo, oids: Iterable[Oid]) -> None:
         """Hides objects, except from the readers of other repositories that reference them."""

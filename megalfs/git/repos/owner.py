@@ -113,6 +113,8 @@ def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
         if last is None or not last.readers:  # later large files are restricted before they arrive
             shared.restrict_history(repo, tips)
     else:
+        if last is not None and last.readers:
+            shared.follow_history(repo)
         for bundle in bundles:  # a private fork may have the same bytes
             repos.access.add_readers_of(repo.id, bundle.oid)
     state = RepoState(

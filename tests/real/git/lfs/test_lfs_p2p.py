@@ -584,6 +584,28 @@ def test_large_files_follow_the_readers_before_a_copy_has_the_private_state(new)
         assert [is_given(bob, pushed), is_given(bob, pulled)] == [True, True]
 
 
+def test_files_outside_the_history_stay_private_when_a_repository_opens(new):
+    ann, bob = new("ann").with_node(), new("bob").with_node()
+    files = old, removed, refused = [content(seed, 50_000) for seed in range(3)]
+    work = ann.repository({"a.bin": old})
+    ann.share(work, "--reader", bob.key, "--allow", bob.key)
+    bob.git("clone", "-q", f"{ann.url()}?addr={ann.addr}", clone := bob.directory / "clone")
+    bob.commit(clone, {"removed.bin": removed})
+    bob.git("push", "origin", "HEAD:topic", cwd=clone)
+    bob.commit(clone, {"refused.bin": refused})
+    bob.git("lfs", "push", "origin", "main", cwd=clone)  # the upload of a push whose ref is refused
+    tip = ann.git("rev-parse", "topic", cwd=work).strip()
+    ann.git("branch", "-D", "topic", cwd=work)
+    ann.share(work, "--reader", "all")
+    ann.ok("repo", "sync")
+    wait_until(lambda: "work: state" in bob.run("repo", "sync", "--lfs").out, "Bob has a copy")
+    assert [[is_given(node, data) for data in files] for node in (ann, bob)] == [[True, False, False]] * 2
+    ann.git("tag", "returned", tip, cwd=work)
+    ann.ok("repo", "sync")
+    bob.ok("repo", "sync", "--lfs")
+    assert [asks(ann, removed), is_given(bob, removed), is_given(bob, refused)] == [True, True, False]
+
+
 def test_a_large_file_that_moves_to_a_private_repository_becomes_private(new):
     ann, bob, weights = new("ann"), new("bob"), content(3, 50_000)
     work = ann.repository({"first.bin": b"first"})
