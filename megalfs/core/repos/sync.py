@@ -156,6 +156,10 @@ class SyncSchedule:
         """Whether this round should check the repository."""
         return repo not in self._settled and now >= self._failures.get(repo, (0, now))[1]
 
+    def is_retry(self, repo: RepoId) -> bool:
+        """Whether the last check of the repository failed."""
+        return repo in self._failures
+
     def changed(self, repo: RepoId) -> None:
         """Makes a changed repository due, and resets its backoff."""
         self._settled.discard(repo)

@@ -150,7 +150,8 @@ class RepoSync:
         announced = announced_seq(self._p2p.gossip.gossip, repo.id)
         is_private = bool(states and states[0].state.readers)  # not gossiped, so we poll the owner
         is_private |= await asyncio.to_thread(self._repos.is_gone, repo.id)
-        if is_private or next_step(states, announced, None) is Step.ASK:  # too large for gossip, or lost
+        is_behind = next_step(states, announced, None) is Step.ASK  # too large for gossip, or lost
+        if is_private or is_behind or self._rounds.is_retry(repo.id):  # a newer state may have other bundles
             await self._intake.ask_around(repo.id, self.sources.holders(repo.id))
         await self._bring(repo.id, is_asked=False)
 

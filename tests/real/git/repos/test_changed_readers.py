@@ -177,6 +177,26 @@ def test_a_copy_follows_a_removed_repository_that_returns_as_a_private_one(peopl
     bob.until_commit("tiny", tip)
 
 
+def test_a_copy_asks_for_a_newer_state_if_a_bundle_is_gone(people):
+    """Bob hears no gossip. He has the state of a commit that Ann then removes, with its bundle."""
+    ann, bob, _ = people
+    state = shared(ann.start(), path := ann.repository())
+    bob.git("clone", "-q", ann.url(), "work")
+    ann.commit(path, "new", "removed")
+    shared(ann, path)
+    with closing(Repos(root_of(ann))) as anns, closing(Repos(root_of(bob))) as bobs:
+        bobs.states.put(signed := anns.states.newest(state.repo)[0])
+        bobs.learn(signed)
+        bobs.follow(state.repo)
+    ann.git("commit", "--amend", "-m", "rewritten", cwd=path)
+    shared(ann, path)
+    bob.megalfs.ok("name", "set", "ann", ann.bootstrap)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(note_sync, "STATE_CHECK_S", float("inf"))
+        with bob.in_process():
+            bob.until_commit("tiny", ann.head(path))
+
+
 def add_states(owner, path, repo, count):
     with Store(root_of(owner)) as store, closing(Repos(store.root)) as repos:
         for number in range(count):
