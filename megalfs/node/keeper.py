@@ -93,7 +93,7 @@ LOOK_S = 4.0
 REST_SHARE = 10  # pause as a multiple of a plan's CPU time; 2,000 names take 50 ms
 CHECK_S = 60.0  # interval for checking the files of complete versions
 CHECK_SHARE = 20  # minimum pause as a multiple of the check's duration
-CHECK_NOW_S_MAX = 2.0  # `keep` does not wait for the rest of a longer check
+CHECK_NOW_S_MAX = 2.0  # `keep` does not wait for the rest of a longer check or lookup
 RETRY_S = 10.0
 # A fetch counts as new for this long, which is enough to finish a small model. The number of new fetches is limited,
 # since each has connections and threads: 2,000 at once ran out of memory.
@@ -234,13 +234,13 @@ class Keeper:
                     main: location for location, main in channel_locations(self._own_subscriptions()).items()
                 }
             )
-            if not more.get("poll"):  # a waiting command must not undo a `drop`
-                await self._take(
-                    [each for each in subscriptions if each.location not in channels], again=again
-                )
             locations = [
                 channels.get(subscription.location, subscription.location) for subscription in subscriptions
             ]
+            if not more.get("poll"):  # a waiting command must not undo a `drop`
+                if again:
+                    await self._look_again(locations, who)
+                await self._take([each for each in subscriptions if each.location not in channels])
         elif who:
             locations = [
                 subscription.location for subscription in self._notes.subscriptions if subscription.who == who
@@ -294,8 +294,8 @@ class Keeper:
         if not (is_user or self._node.guard.is_local(request)):
             raise web.HTTPUnauthorized(text="megalfs: this needs the token of the root\n")
 
-    async def _take(self, subscriptions: Sequence[Subscription], *, again: bool) -> None:
-        """Records subscriptions. With `again`, earlier failures are retried now."""
+    async def _take(self, subscriptions: Sequence[Subscription]) -> None:
+        """Records subscriptions."""
         known = {
             (subscription.location, subscription.who): subscription
             for subscription in self._notes.subscriptions
@@ -306,23 +306,22 @@ class Keeper:
             known[subscription.location, subscription.who] = replace(
                 subscription, oid=None if earlier is None else earlier.oid
             )
-        if again and subscriptions:
-            states = self._states(
-                [subscription.location for subscription in subscriptions], subscriptions[0].who
-            )
-            versions = by_location(self._notes.versions)
-            for subscription, state in zip(subscriptions, states, strict=True):
-                if state.state != "ready":
-                    self._follower.unknown.pop(subscription.name, None)
-                    for version in versions.get(subscription.location, ()):
-                        self._failures.pop(version.path, None)
         if known != before:
             self._notes.subscriptions = list(known.values())
             await self._write()
-        if again:
-            self._tasks.start(
-                self._follower.look({subscription.name for subscription in subscriptions}, asks_buckets=True)
-            )
+            self._wake.set()
+
+    async def _look_again(self, locations: Sequence[Location], who: str) -> None:
+        """Retries failures, and asks for newer versions. Waits briefly if an older version could be used instead."""
+        versions, names = by_location(self._notes.versions), {name for _, name in locations}
+        for location, state in zip(locations, self._states(locations, who), strict=True):
+            if state.state != "ready":
+                self._follower.unknown.pop(state.name, None)
+                for version in versions.get(location, ()):
+                    self._failures.pop(version.path, None)
+        look = self._tasks.start(self._follower.look(names, asks_buckets=True))
+        if names & self._follower.newest.keys() or versions.keys() & locations:
+            await asyncio.wait({look}, timeout=CHECK_NOW_S_MAX)
 
     # --- status --------------------------------------------------------------------------------------------
 
@@ -375,7 +374,9 @@ class Keeper:
             return _failed(replace(state, since=state.seq), self._blocked[link])
         if state.state != "ready":
             return state
-        if state.have != state.seq or self._linked is None:
+        newest = self._follower.newest.get(state.name)  # the next plan takes it up
+        is_outdated = newest is not None and not str(newest.record.oid).startswith(state.version)
+        if state.have != state.seq or self._linked is None or is_outdated:
             return replace(state, state="fetching", since=state.seq)
         return replace(state, why="; ".join(filter(None, [failure, state.why])))
 
