@@ -201,15 +201,16 @@ class Objects:
                 errors[Oid.parse(path.name)] = error
         return done
 
-    def remove(self, oid: Oid, path: Path, *, is_in_copy: bool = False) -> None:
+    def remove(self, oid: Oid, storage: Path, *, is_in_copy: bool = False) -> None:
         """Removes an object from git-lfs's storage. Our link goes too, unless a client or a copy relies on it."""
         with self._releasing:
             if not self.is_pushed(oid):
                 if not is_in_copy:
                     self._remove(oid, self.directory / str(oid))
+                    self._remove(oid, self._beside(storage) / str(oid))
                 with suppress(OSError):
                     self._pushed.put(str(oid), "")
-        self._remove(oid, path)
+        self._remove(oid, object_path(storage, oid))
 
     def release(self, oid: Oid) -> None:
         """Removes our link to an object, unless it was pushed to or from this node. git-lfs keeps its own."""

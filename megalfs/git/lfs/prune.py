@@ -126,7 +126,9 @@ class Prune:
                 with self._node.swarms.leaving(oid):
                     copies = sum(await asyncio.gather(*(self._is_offered(peer, oid) for peer in holders)))
                     if copies >= enough:
-                        await asyncio.to_thread(self._objects.remove, oid, path, is_in_copy=is_in_copy)
+                        await asyncio.to_thread(
+                            self._objects.remove, oid, self._request.storage, is_in_copy=is_in_copy
+                        )
         result = {"oid": str(oid), "size": size, "copies": copies, "removed": copies >= enough}
         if is_in_copy:
             result["in_copy"] = True

@@ -3,6 +3,7 @@
 import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import helpers_lfs
 import pytest
@@ -134,6 +135,21 @@ def test_prune_in_a_clone_on_the_home_keeps_what_was_pushed_there(new_person):
     assert "the node keeps 1 of them" in said
     store.ok("rm", oid_of(DATA))
     assert not has(server.address)
+
+
+def test_a_prune_frees_the_space_of_a_clone_on_another_disk(new_person):
+    ann, bob = (new_person(n).install() for n in ("ann", "bob"))
+    work = ann.new_repository(peer=ann.serve("node", "start").address)
+    push(ann, work, {"a.bin": DATA})
+    disk = "/var/tmp" if work.stat().st_dev == Path("/dev/shm").stat().st_dev else "/dev/shm"
+    with TemporaryDirectory(dir=disk) as clone:
+        bob.git("clone", ann.directory / "work.git", clone)
+        push(ann, work, {"a.bin": NEWER})
+        bob.git("pull", cwd=clone)
+        (inside := Path(clone, "sub")).mkdir()
+        bob.ok("lfs", "prune", "--verify-swarm", "--min-copies", "1", cwd=inside)
+        assert not list(Path(clone).rglob(oid_of(DATA)))
+        assert f"/{oid_of(DATA)}" not in bob.ok("ls", "--json").out
 
 
 def test_simultaneous_prunes_leave_two_copies(new_person):
