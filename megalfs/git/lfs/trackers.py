@@ -6,6 +6,8 @@ Each tracker learns of its repository's objects, however they got here, and of n
 from __future__ import annotations
 
 import json
+import os
+import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 OBJECTS_MAX = 100_000  # announced to one tracker
 REPOSITORIES_MAX = 10_000
 FILE = "trackers.json"
+NEWS_FILE = "trackers.log"  # the changes since `save`, each a line in the format of `FILE`
 
 
 class RepositoryTrackers:
@@ -33,6 +36,10 @@ class RepositoryTrackers:
     def __init__(self, node: PeerNode, directory: Path) -> None:
         self._node = node
         self._path = directory / FILE
+        self._news = directory / NEWS_FILE
+        self._saving = threading.Lock()
+        self._noting = threading.Lock()
+        self._noted = 0
         # The key is the last part of a repository's name, since its URLs have nothing else in common.
         self._repositories: dict[str, list[str]] = {}
 
@@ -52,9 +59,11 @@ class RepositoryTrackers:
             before = self._repositories.get(name, [])
             if trackers and before != trackers and len(self._repositories) < REPOSITORIES_MAX:
                 self._repositories[name] = trackers
+                self._note({}, {name: trackers})
                 in_use = {url for each in self._repositories.values() for url in each}
                 for gone in {*before} - in_use:
                     self._tell(self._node.announcer.scoped.pop(gone, set()), trackers)
+                    self._note({gone: []}, {})
 
     def received(self, oid: Oid, repository: str) -> None:
         """Announces an object that a client without megalfs pushed to this node's LFS server."""
@@ -62,32 +71,52 @@ class RepositoryTrackers:
 
     def restore(self) -> None:
         """Loads the announcements from before the last stop, so that they are repeated."""
-        with suppress(OSError, ValueError, UsageError, AttributeError, TypeError):
-            document = json.loads(self._path.read_bytes())
-            for tracker, oids in document["objects"].items():
-                self._node.announcer.scoped[tracker] = {Oid.parse(oid) for oid in oids}
-            self._repositories = {
-                name: list(map(str, urls)) for name, urls in document["repositories"].items()
-            }
+        for path in (self._path, self._news):
+            with suppress(OSError):
+                for line in path.read_bytes().splitlines():
+                    self._load(line)
         self._node.announcer.wake()
 
+    def _load(self, line: bytes) -> None:
+        scoped = self._node.announcer.scoped
+        with suppress(ValueError, UsageError, AttributeError, TypeError, KeyError):
+            document = json.loads(line)
+            for tracker, oids in document["objects"].items():
+                scoped.setdefault(tracker, set()).update(map(Oid.parse, oids))
+                if not oids:
+                    del scoped[tracker]
+            for name, urls in document["repositories"].items():
+                self._repositories[name] = list(map(str, urls))
+
     def save(self) -> None:
-        """Writes what `restore` reads."""
-        announced = {url: sorted(map(str, oids)) for url, oids in list(self._node.announcer.scoped.items())}
-        with suppress(OSError):
-            write_atomic(
-                self._path, json.dumps({"objects": announced, "repositories": self._repositories}).encode()
-            )
+        """Writes what `restore` reads. Blocks."""
+        with self._saving, suppress(OSError):
+            noted, scoped = self._noted, list(self._node.announcer.scoped.items())
+            write_atomic(self._path, _line({url: list(oids) for url, oids in scoped}, self._repositories))
+            with self._noting:
+                if noted == self._noted:
+                    self._news.unlink()
+
+    def _note(self, objects: dict[str, list[Oid]], repositories: dict[str, list[str]]) -> None:
+        """Appends a change, since a killed node cannot `save`. A tracker with no objects is dropped."""
+        with self._noting, suppress(OSError):
+            self._noted += 1
+            with os.fdopen(os.open(self._news, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "ab") as file:
+                file.write(b"\n" + _line(objects, repositories))
 
     def _tell(self, oids: Iterable[Oid], trackers: list[str]) -> None:
-        is_news = False
         for tracker in trackers:
             announced = self._node.announcer.scoped.setdefault(tracker, set())
             news = [oid for oid in oids if oid not in announced][: max(0, OBJECTS_MAX - len(announced))]
-            announced.update(news)
-            is_news |= bool(news)
-        if is_news:
-            self._node.announcer.wake()
+            if news:
+                announced.update(news)
+                self._note({tracker: news}, {})
+                self._node.announcer.wake()
+
+
+def _line(objects: dict[str, list[Oid]], repositories: dict[str, list[str]]) -> bytes:
+    announced = {url: sorted(map(str, oids)) for url, oids in objects.items()}
+    return json.dumps({"objects": announced, "repositories": repositories}).encode()
 
 
 def _last_part(url: str) -> str:

@@ -1,0 +1,42 @@
+"""A repository's tracker keeps hearing of its objects, and of no others."""
+
+import helpers_lfs
+import pytest
+from helpers_lfs import content, oid_of, until_served
+from processes import ask, wait_until
+
+new_person = helpers_lfs.new_person
+pytestmark = helpers_lfs.requires_git_lfs
+
+DATA, NEWER = content(1, 20_000), content(2, 20_000)
+
+
+def push(who, work, data):
+    who.commit(work, {"a.bin": data})
+    who.git("push", "origin", "main", cwd=work)
+
+
+def holders(tracker, data):
+    peers = ask(tracker.address, f"/v1/peers/{oid_of(data)}").json()["peers"]
+    return {f"{each['host']}:{each['port']}" for each in peers}
+
+
+def until_listed(tracker, who, data):
+    wait_until(lambda: who.address in holders(tracker, data), "an announcement", timeout_s=20)
+
+
+def start(new_person, who):
+    """A tracker, and a repository with it."""
+    tracker = new_person(f"tracker-of-{who.directory.name}").serve("tracker")
+    return tracker, who.new_repository(tracker=f"http://{tracker.address}")
+
+
+def test_a_killed_node_announces_its_objects_again(new_person):
+    ann, bob = (new_person(name).install() for name in ("ann", "bob"))
+    tracker, work = start(new_person, ann)
+    push(ann, work, DATA)
+    bob.git("clone", ann.directory / "work.git")
+    until_served(bob, DATA)
+    bob.kill_node()
+    bob.serve("node", "start")
+    until_listed(tracker, bob, DATA)
