@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -40,13 +41,17 @@ class RepositoryTrackers:
         self._saving = threading.Lock()
         self._noting = threading.Lock()
         self._noted = 0
-        # The key is the last part of a repository's name, since its URLs have nothing else in common.
+        # A key is a `_whole_name`, or a `_last_part` for clients that push to this node under another URL.
         self._repositories: dict[str, list[str]] = {}
 
     def holds(self, transfer: Transfer, remotes: LfsServers, oids: Iterable[Oid] | None = None) -> None:
         """Announces `oids`, or the transfer's object, to the repository's trackers once the node has them."""
         trackers = [url for url in remotes.sources.trackers if url not in self._node.settings.trackers]
-        self.named((transfer.server, transfer.remote_url(is_push=False)), trackers)
+        remote = transfer.remote_url(is_push=False)
+        # Unrelated repositories may share a last part, so only the whole name shows that a tracker has moved.
+        for name in (_last_part(transfer.server), _last_part(remote)):
+            self._set(name, trackers)
+        self._move(self._set(_whole_name(remote), trackers), trackers)
         self._tell([transfer.oid] if oids is None else list(oids), trackers)
 
     def named(self, urls: Iterable[str], trackers: list[str]) -> None:
@@ -55,15 +60,25 @@ class RepositoryTrackers:
         A tracker that other repositories still name keeps its announcements, because the node does not record which
         object belongs to which repository.
         """
-        for name in filter(None, map(_last_part, urls)):
-            before = self._repositories.get(name, [])
-            if trackers and before != trackers and len(self._repositories) < REPOSITORIES_MAX:
-                self._repositories[name] = trackers
-                self._note({}, {name: trackers})
-                in_use = {url for each in self._repositories.values() for url in each}
-                for gone in {*before} - in_use:
-                    self._tell(self._node.announcer.scoped.pop(gone, set()), trackers)
-                    self._note({gone: []}, {})
+        urls = list(urls)
+        alike = [old for url in urls for old in self._set(_last_part(url), trackers)]
+        known = self._repositories.keys() & map(_whole_name, urls)  # older versions stored no whole names
+        self._move([old for name in known for old in self._set(name, trackers)] if known else alike, trackers)
+
+    def _set(self, name: str, trackers: list[str]) -> list[str]:
+        """Returns the trackers that were replaced."""
+        before = self._repositories.get(name, [])
+        if not name or not trackers or before == trackers or len(self._repositories) >= REPOSITORIES_MAX:
+            return []
+        self._repositories[name] = trackers
+        self._note({}, {name: trackers})
+        return before
+
+    def _move(self, before: list[str], trackers: list[str]) -> None:
+        for old in before:
+            if not any(old in each for each in self._repositories.values()):
+                self._tell(self._node.announcer.scoped.pop(old, set()), trackers)
+                self._note({old: []}, {})
 
     def received(self, oid: Oid, repository: str) -> None:
         """Announces an object that a client without megalfs pushed to this node's LFS server."""
@@ -117,6 +132,12 @@ class RepositoryTrackers:
 def _line(objects: dict[str, list[Oid]], repositories: dict[str, list[str]]) -> bytes:
     announced = {url: sorted(map(str, oids)) for url, oids in objects.items()}
     return json.dumps({"objects": announced, "repositories": repositories}).encode()
+
+
+def _whole_name(remote: str) -> str:
+    """Returns `host/team/model/` for `https://host/team/model.git` or `git@host:team/model`."""
+    name = re.sub(r"^([\w+]+://)?([^/]*@)?", "", remote).partition("?")[0].replace(":", "/")
+    return name and name.rstrip("/").removesuffix(".git") + "/"
 
 
 def _last_part(url: str) -> str:

@@ -40,3 +40,16 @@ def test_a_killed_node_announces_its_objects_again(new_person):
     bob.kill_node()
     bob.serve("node", "start")
     until_listed(tracker, bob, DATA)
+
+
+def test_repositories_with_the_same_name_keep_their_trackers(new_person):
+    ann, bob = (new_person(name).install() for name in ("ann", "bob"))
+    (hers, work), (his, other) = start(new_person, ann), start(new_person, bob)
+    push(ann, work, DATA)
+    push(bob, other, NEWER)
+    ann.git("clone", bob.directory / "work.git", "other")
+    until_listed(his, ann, NEWER)
+    assert not holders(his, DATA)
+    ann.ok("node", "stop")
+    ann.serve("node", "start")
+    until_listed(hers, ann, DATA)
