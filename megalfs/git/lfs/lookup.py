@@ -6,10 +6,12 @@ name a link-local address. It may name LFS servers, since git-lfs itself would a
 
 from __future__ import annotations
 
+import io
 import logging
 import re
 import tomllib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -20,13 +22,16 @@ from megalfs.core.link import S3_SCHEME, parse_http_url, parse_s3_url
 from megalfs.core.node_key import NodeKey
 from megalfs.core.places import is_loopback, place_fault
 from megalfs.core.sources import Sources
-from megalfs.errors import ConfigError, UsageError
+from megalfs.errors import ConfigError, MegalfsError, UsageError
 from megalfs.formats.hostport import HostPort
+from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside
-from megalfs.git.lfs_settings import LfsSettings
+from megalfs.git.lfs_settings import LfsSettings, decoded
 from megalfs.net import reach
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from megalfs.config import Settings
 
 log = logging.getLogger(__name__)
@@ -70,6 +75,34 @@ class RepositoryFile(Struct, frozen=True):
         except UsageError as error:
             raise ConfigError(f"{CONFIG_NAME}: {error}") from error
         return RepositoryFile(peers, trackers, servers)
+
+
+def later_trackers(directory: Path, remote: str, text: str) -> tuple[str, ...]:
+    """The trackers that a remote's default branch has added since `text` was its `.megalfs.toml`. Blocks.
+
+    A file that was never on that branch gets none, since its author may have left those trackers on purpose.
+    """
+    with suppress(MegalfsError):
+        named = RepositoryFile.parse(text).trackers
+        branches = [f"refs/remotes/{remote}/{each}" for each in ("HEAD", "main", "master")]
+        if named and (files := _files_at(directory, branches)):
+            branch, newest = next(iter(files.items()))
+            if later := tuple(url for url in newest.trackers if url not in named):
+                commits = run_git(directory, "rev-list", branch, "--", CONFIG_NAME).decode().split()
+                if any(each.trackers == named for each in _files_at(directory, commits).values()):
+                    return later
+    return ()
+
+
+def _files_at(directory: Path, revisions: Sequence[str]) -> dict[str, RepositoryFile]:
+    """The `.megalfs.toml` of each revision that has a valid one."""
+    asked = "".join(f"{each}:{CONFIG_NAME}\n" for each in revisions).encode(errors="replace")
+    answer, files = io.BytesIO(run_git(directory, "cat-file", "--batch=%(objectsize)", stdin=asked)), {}
+    for revision in revisions:
+        if (size := answer.readline().strip()).isdigit():
+            with suppress(ConfigError):
+                files[revision] = RepositoryFile.parse(decoded(answer.read(int(size) + 1)[:-1]))
+    return files
 
 
 def _texts(value: object) -> list[str]:
@@ -162,6 +195,7 @@ def find_sources(
     configured: str = "",
     hints: Sequence[HostPort] = (),
     reported: Sequence[HostPort] = (),
+    later: Sequence[str] = (),
 ) -> LfsServers:
     """Collects the servers, peers and trackers of a repository.
 
@@ -172,6 +206,7 @@ def find_sources(
         configured: the LFS server in the settings of git-lfs.
         hints: peers that the user's own LFS server named.
         reported: holders of the repository, as reported by the peer whose key is in the user's p2p:// remote.
+        later: see `later_trackers`.
 
     Raises:
         UsageError: a value is not a valid peer or URL.
@@ -202,26 +237,30 @@ def find_sources(
         _listed("trackers", own_trackers, "your configuration"),
         _listed("peers", theirs.peers, where),
         _listed("trackers", theirs.trackers, where),
+        _listed("trackers", later, "the remote's default branch"),
         _listed("peers", hints, "the LFS server"),
         _listed("peers", reported, "the p2p remote"),
         _listed("server", own_servers, "your configuration"),
         _listed("server", their_servers, where),
         _listed("key", sorted(map(str, keys)), "your configuration"),
     ]
-    remotes = [
-        url for key, urls in git.items() if key.startswith("remote.") and key.endswith("url") for url in urls
-    ]
-    chosen_servers = filter(None, (chosen.users("lfs.url"), chosen.users("lfs.pushurl")))
-    # git and git-lfs contact these hosts too
-    reach.name((*own_peers, *own_trackers, *own_servers, *filter(None, (remote, *remotes)), *chosen_servers))
+    reach.name((*own_peers, *own_trackers, *own_servers, *_contacted(chosen, remote)))
     own = Sources(peers=(*own_peers, *reported), trackers=tuple(own_trackers), keys=keys)
     return LfsServers(
-        sources=own | Sources.of_strangers(peers=(*theirs.peers, *hints), trackers=theirs.trackers),
+        sources=own
+        | Sources.of_strangers(peers=(*theirs.peers, *hints), trackers=(*later, *theirs.trackers)),
         homes=homes,
         servers=servers,
         description="; ".join(filter(None, parts)),
         stand_ins=stand_ins,
     )
+
+
+def _contacted(chosen: LfsSettings, remote: str) -> list[str]:
+    """The URLs that git and git-lfs contact too."""
+    keys = [key for key in chosen.git if key.startswith("remote.") and key.endswith("url")]
+    remotes = [url for key in keys for url in chosen.git[key]]
+    return list(filter(None, (remote, *remotes, chosen.users("lfs.url"), chosen.users("lfs.pushurl"))))
 
 
 def _hosts(urls: Sequence[str], settings: LfsSettings) -> frozenset[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -15,7 +16,7 @@ from megalfs.errors import UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.git_user import GitUser, git_user
-from megalfs.git.lfs.lookup import LfsServers, find_sources
+from megalfs.git.lfs.lookup import LfsServers, find_sources, later_trackers
 from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside, server_of, spelled_in, ssh_url
 from megalfs.git.lfs_settings import LfsSettings
 
@@ -80,6 +81,21 @@ class _TransferBody(_ObjectBody):
     mode: Annotated[int, Meta(ge=0, le=0o777)] = 0o644
 
 
+class _LaterTrackers:
+    """Calls `later_trackers` once for all transfers of a run."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._found: tuple[str, ...] | None = None
+
+    def of(self, transfer: Transfer) -> tuple[str, ...]:
+        """Blocks."""
+        with self._lock:
+            if self._found is None and transfer.common is not None:
+                self._found = later_trackers(transfer.common, transfer.remote, transfer.text)
+        return self._found or ()
+
+
 class Transfer(Struct, frozen=True):
     """One object's transfer, with the agent's context.
 
@@ -116,6 +132,7 @@ class Transfer(Struct, frozen=True):
     commits: Sequence[str] = ()
     locked: Mapping[str, str] = field(default_factory=dict)
     user: GitUser = field(default_factory=git_user)
+    later: _LaterTrackers = field(default_factory=_LaterTrackers)
 
     @classmethod
     def from_peers(cls, oid: Oid, size: int, storage: Path, peers: Sequence[HostPort]) -> Transfer:
@@ -233,4 +250,5 @@ class Transfer(Struct, frozen=True):
             configured=configured,
             hints=hints,
             reported=reported,
+            later=self.later.of(self),
         )

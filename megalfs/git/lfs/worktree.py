@@ -20,7 +20,7 @@ from msgspec import Struct
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, StoreError
 from megalfs.formats.pointer import Pointer
 from megalfs.git.gitcmd import git_as_user
-from megalfs.git.lfs.lookup import CONFIG_NAME, LfsServers, RepositoryFile, find_sources
+from megalfs.git.lfs.lookup import CONFIG_NAME, LfsServers, RepositoryFile, find_sources, later_trackers
 from megalfs.git.lfs.objects import Objects, object_path
 from megalfs.git.lfs.patterns import Filter
 from megalfs.git.lfs.pointer_files import PointerFile, mark_changing, mark_unchanged, replaceable, unsettled
@@ -91,10 +91,12 @@ class WorkTree(Struct, frozen=True):
 
     def remotes(self, settings: Settings) -> LfsServers:
         """The repository's sources, as the agent finds them. Raises UsageError."""
-        found = self.settings
-        configured = found.server(is_push=False) or found.remote_server(remote_name(self.top), is_push=False)
+        found, name = self.settings, remote_name(self.top)
+        text, where = self._committed(CONFIG_NAME)
+        later = later_trackers(self.top, name, text)
+        configured = found.server(is_push=False) or found.remote_server(name, is_push=False)
         return find_sources(
-            settings, found.git, *self._committed(CONFIG_NAME), remote=self.remote(), configured=configured
+            settings, found.git, text, where, remote=self.remote(), configured=configured, later=later
         )
 
     @asynccontextmanager

@@ -53,3 +53,31 @@ def test_repositories_with_the_same_name_keep_their_trackers(new_person):
     ann.ok("node", "stop")
     ann.serve("node", "start")
     until_listed(hers, ann, DATA)
+
+
+@pytest.mark.parametrize("skips_smudge", [0, 1])
+def test_an_old_commit_uses_the_tracker_that_has_replaced_its_own(new_person, skips_smudge):
+    ann, bob = (new_person(name).install() for name in ("ann", "bob"))
+    (old, work), new = start(new_person, ann), new_person("new").serve("tracker")
+    push(ann, work, DATA)
+    old.kill()
+    ann.ok("lfs", "init-repo", "--tracker", f"http://{new.address}", cwd=work)
+    push(ann, work, NEWER)
+    until_listed(new, ann, DATA)
+    bob.git("clone", ann.directory / "work.git", clone := bob.directory / "clone")
+    bob.git("checkout", "HEAD~2", cwd=clone, environ={"GIT_LFS_SKIP_SMUDGE": str(skips_smudge)})
+    if skips_smudge:
+        bob.ok("pull", ".", cwd=clone)
+    else:
+        until_listed(new, bob, DATA)
+    assert (clone / "a.bin").read_bytes() == DATA
+
+
+def test_a_replaced_tracker_does_not_hear_of_the_next_push(new_person):
+    ann = new_person("ann").install()
+    (old, work), new = start(new_person, ann), new_person("new").serve("tracker")
+    push(ann, work, DATA)
+    ann.ok("lfs", "init-repo", "--tracker", f"http://{new.address}", cwd=work)
+    push(ann, work, NEWER)
+    until_listed(new, ann, NEWER)
+    assert not holders(old, NEWER)
