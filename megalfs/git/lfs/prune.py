@@ -144,9 +144,11 @@ class Prune:
         """The manifest of an object; None if the local file is damaged. Such an object is not pruned."""
         store = self._node.store
         with suppress(MegalfsError, OSError):
-            if not store.manifests(oid):
-                expect_from(self._request.storage, store, [oid])
-                self._objects.take_in(path, oid)
+            if known := store.manifests(oid):
+                with suppress(NotFoundError):  # a tiny object's manifest is lost with its recorded file
+                    return store.load_manifest(known[0], oid)
+            expect_from(self._request.storage, store, [oid])
+            self._objects.take_in(path, oid)
             return store.load_manifest(store.manifests(oid)[0], oid)
         return None
 

@@ -152,6 +152,17 @@ def test_a_prune_frees_the_space_of_a_clone_on_another_disk(new_person):
         assert f"/{oid_of(DATA)}" not in bob.ok("ls", "--json").out
 
 
+def test_a_tiny_object_of_megalfs_pull_can_be_pruned(new_person):
+    ann, bob = (new_person(n).install() for n in ("ann", "bob"))
+    work, clone = ann.new_repository(peer=ann.serve("node", "start").address), bob.directory / "work"
+    push(ann, work, {"a.bin": b"tiny"})
+    bob.git("clone", ann.directory / "work.git", environ={"GIT_LFS_SKIP_SMUDGE": "1"})
+    bob.ok("pull", ".", cwd=clone)
+    push(bob, clone, {"a.bin": NEWER})
+    bob.git("lfs", "prune", "--verify-remote", cwd=clone)
+    assert helpers_lfs.objects_in(clone / ".git") == {oid_of(NEWER)}
+
+
 def test_simultaneous_prunes_leave_two_copies(new_person):
     people = ann, bob, cy = [new_person(n).install() for n in ("ann", "bob", "cy")]
     server = ann.serve("node", "start")
