@@ -120,6 +120,7 @@ soak: $(READY)  ## ROUNDS of kill -9 at random moments, random walks of users, t
 	$(BIN)/python tests/soak/directories.py $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/soak/models.py $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/soak/kept.py $(if $(SEED),--seed $(SEED))
+	$(BIN)/python tests/soak/lfs.py $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/soak/repositories.py $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/soak/cluster.py --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
