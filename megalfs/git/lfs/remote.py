@@ -86,6 +86,9 @@ class Links(Protocol):
     def holders_of(self, creator: NodeKey, repo: str) -> Sequence[HostPort]:
         """The swarm addresses of the known peers that claim to hold a repository."""
 
+    async def catch_up(self, repo: RepoId, peer: NodeKey, within_s: float | None) -> object:
+        """Takes a peer's newer states of a repository."""
+
 
 class DirectLinks:
     """`Links` for a node without p2p links. It dials addresses from the URL, or stored addresses."""
@@ -114,6 +117,9 @@ class DirectLinks:
     def holders_of(self, creator: NodeKey, repo: str) -> Sequence[HostPort]:  # noqa: ARG002 - none are known
         """Returns no holders."""
         return ()
+
+    async def catch_up(self, repo: RepoId, peer: NodeKey, within_s: float | None) -> None:
+        """Does nothing, since this node syncs no copies."""
 
 
 def parse_remote(repos: Repos, text: str) -> RepoUrl | None:
@@ -283,7 +289,11 @@ class Remotes:
                 remote = await self._links.open(
                     url.peer, STATE, f"{url.repo}#0", addresses=url.addresses, via=url.via
                 )
-                self._private[url] = await _readers_of(self._repos, self._node.key.public, remote)
+                repo = self._private[url] = await _readers_of(self._repos, self._node.key.public, remote)
+                known = await asyncio.to_thread(self._repos.states.newest, repo)
+                if known and not known[0].state.readers:  # a public state that we missed would reopen it
+                    with suppress(MegalfsError, TimeoutError):
+                        await self._links.catch_up(repo, url.peer, SILENCE_S_MAX)
             return found
         except BaseException:
             await self._disconnect(connection)

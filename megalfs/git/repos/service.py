@@ -47,6 +47,7 @@ class _GossipLinks:
         self.open = p2p.open
         self.http_addresses = p2p.http_addresses
         self.holders_of = sync.holders_of
+        self.catch_up = sync.catch_up
 
 
 class RepoLayer:

@@ -584,6 +584,21 @@ def test_large_files_follow_the_readers_before_a_copy_has_the_private_state(new)
         assert [is_given(bob, pushed), is_given(bob, pulled)] == [True, True]
 
 
+def test_a_copy_takes_the_private_state_with_its_first_private_file(new):
+    """Otherwise gossip could still bring Bob the public state that he missed, which would open the file."""
+    ann, bob = new("ann").with_node(), new("bob", MEGALFS_SYNC_INTERVAL_S="3600").with_node()
+    ann.share(work := ann.repository({"first.bin": b"first"}))
+    bob.git("clone", "-q", f"{ann.url()}?addr={ann.addr}", clone := bob.directory / "clone")
+    wait_until(lambda: "work: state" in bob.run("repo", "sync").out, "Bob has a copy")
+    for reader in ("all", bob.key):
+        ann.share(work, "--reader", reader)
+        ann.commit(work, {"pulled.bin": reader.encode()})
+        ann.ok("repo", "sync")
+    bob.git("pull", "-q", cwd=clone)
+    with closing(Repos(Root.open(bob.root, create=False))) as repos:
+        wait_until(lambda: bool(repos.states.newest(repos.all()[0].id)[0].state.readers), "the private state")
+
+
 def test_files_outside_the_history_stay_private_when_a_repository_opens(new):
     ann, bob = new("ann").with_node(), new("bob").with_node()
     files = old, removed, refused = [content(seed, 50_000) for seed in range(3)]
