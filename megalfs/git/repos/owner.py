@@ -75,9 +75,8 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
 
 def _pushed_unsigned(store: Store, repos: Repos, repo: Repo, since_s: int) -> set[Oid]:
     """The stored large files of the commits that were pushed since `since_s`, and that the signed refs lack."""
-    git_dir, since = Path(repo.path), time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(since_s))
-    signed = set(repos.refs(repo.id).values())
-    tips = {push.new for push in read_pushes(store.root)[repo.id] if push.time >= since} - signed
+    git_dir, signed = Path(repo.path), set(repos.refs(repo.id).values())
+    tips = {push.new for push in read_pushes(store.root, only=repo.id, since_s=since_s)[repo.id]} - signed
     if not tips:
         return set()
     named = referenced(git_dir, [*kinds_of(git_dir, tips), *(f"^{tip}" for tip in signed)])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -47,8 +48,12 @@ def push_log(root: Root) -> Path:
     return root.host / "pushes.log"
 
 
-def read_pushes(root: Root) -> dict[RepoId, list[PushRecord]]:
+def read_pushes(
+    root: Root, *, only: RepoId | None = None, since_s: int = 0
+) -> dict[RepoId, list[PushRecord]]:
     """The pushes to the repositories of this root, the oldest first.
+
+    `only` and `since_s` select lines before they are parsed, since parsing a full log takes a second.
 
     Raises:
         MegalfsError: the disk failed.
@@ -60,7 +65,9 @@ def read_pushes(root: Root) -> dict[RepoId, list[PushRecord]]:
         start = max(0, path.stat().st_size - READ_BYTES_MAX)
         file.seek(start)
         lines = file.read().decode(errors="replace").splitlines()[1 if start else 0 :]
-    for line in lines:
+    since = f"{datetime.fromtimestamp(since_s, UTC):%Y-%m-%dT%H:%M:%SZ}" if since_s else ""
+    name = str(only or "")
+    for line in (each for each in lines if each >= since and name in each):
         with suppress(UsageError):  # a line truncated by a full disk
             repo, push = _parse(line)
             found[repo].append(push)

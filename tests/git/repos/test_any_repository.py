@@ -17,7 +17,7 @@ from helpers_p2p import AUTHOR
 from megalfs.core.repos.refs import object_format
 from megalfs.errors import IntegrityError, NotFoundError, UsageError
 from megalfs.git.gitcmd import run_git
-from megalfs.git.repos import owner
+from megalfs.git.repos import owner, push_log
 from megalfs.git.repos.bundles import apply_bundles, make_mirror
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.shared import add_repository, not_copied, place_to_clone, refs_stamp, shared_refs
@@ -215,3 +215,14 @@ def test_a_branch_may_be_deleted_while_its_bundle_is_made(work, publish, monkeyp
 
     monkeypatch.setattr(owner, "make_bundle", late)
     assert list(shared_refs(publish(work))) == ["refs/heads/main"]
+
+
+def test_a_check_parses_no_old_or_foreign_pushes(work, publish, tmp_path, monkeypatch):
+    """A starting node checks every repository, and parsing a full log takes a second."""
+    publish(work)
+    root = Root.open(tmp_path / "root", create=False)
+    with closing(Repos(root)) as repos:
+        lines = f"2020-01-01T00:00:00Z {repos.all()[0].id} old\n2999-01-01T00:00:00Z did:repo:other new\n"
+    push_log.push_log(root).write_text(lines)
+    monkeypatch.setattr(push_log, "_parse", pytest.fail)
+    publish(work)
