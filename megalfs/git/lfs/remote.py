@@ -286,18 +286,23 @@ class Remotes:
             if not is_private:
                 self._private[url] = None
             elif not await asyncio.to_thread(self._knows_readers, url):
+                await self._catch_up(url)
                 remote = await self._links.open(
                     url.peer, STATE, f"{url.repo}#0", addresses=url.addresses, via=url.via
                 )
-                repo = self._private[url] = await _readers_of(self._repos, self._node.key.public, remote)
-                known = await asyncio.to_thread(self._repos.states.newest, repo)
-                if known and not known[0].state.readers:  # a public state that we missed would reopen it
-                    with suppress(MegalfsError, TimeoutError):
-                        await self._links.catch_up(repo, url.peer, SILENCE_S_MAX)
+                self._private[url] = await _readers_of(self._repos, self._node.key.public, remote)
             return found
         except BaseException:
             await self._disconnect(connection)
             raise
+
+    async def _catch_up(self, url: RepoUrl) -> None:
+        """Takes the states that a public copy has missed. If they came later, they would drop its readers."""
+        copy = await asyncio.to_thread(self._repos.copy_named, url.peer, url.repo)
+        known = await asyncio.to_thread(self._repos.states.newest, copy.id) if copy else []
+        if known and not known[0].state.readers:
+            with suppress(MegalfsError, TimeoutError):
+                await self._links.catch_up(known[0].state.repo, url.peer, SILENCE_S_MAX)
 
     def _knows_readers(self, url: RepoUrl) -> bool:
         """Whether a remote's readers are recorded. They are dropped while its repository is public. Blocks."""

@@ -599,6 +599,21 @@ def test_a_copy_takes_the_private_state_with_its_first_private_file(new):
         wait_until(lambda: bool(repos.states.newest(repos.all()[0].id)[0].state.readers), "the private state")
 
 
+def test_a_pushed_file_is_private_before_the_owner_signs_that(new):
+    """Bob has also missed a public state, which must not undo the owner's answer."""
+    ann, bob = (new(name, MEGALFS_SYNC_INTERVAL_S="3600").with_node() for name in ("ann", "bob"))
+    ann.share(work := ann.repository({"first.bin": b"first"}), "--allow", bob.key)
+    bob.git("clone", "-q", f"{ann.url()}?addr={ann.addr}", clone := bob.directory / "clone")
+    wait_until(lambda: "work: state" in bob.run("repo", "sync", "--lfs").out, "Bob has a copy")
+    ann.git("tag", "missed", cwd=work)
+    ann.ok("repo", "sync")
+    with closing(Repos(Root.open(ann.root, create=False))) as repos:  # `repo add` would wake the node
+        repos.access.set_readers(repos.all()[0].id, [NodeKey.parse(ann.key)])
+    bob.commit(clone, {"pushed.bin": (pushed := content(1, 1_500_000))})
+    bob.git("lfs", "push", "origin", "main", cwd=clone)
+    assert not is_given(bob, pushed)
+
+
 def test_files_outside_the_history_stay_private_when_a_repository_opens(new):
     ann, bob = new("ann").with_node(), new("bob").with_node()
     files = old, removed, refused = [content(seed, 50_000) for seed in range(3)]
