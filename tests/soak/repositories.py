@@ -198,6 +198,10 @@ class Repositories(Walk):
         self.settle()
         source = getattr(self, self.choose("ann", "bob"))
         if source is self.bob:
+            large = [oid for name, oid in self.ann.files().items() if name.endswith(".bin")]
+            wait_until(
+                lambda: all(oid in source.ok("ls", "--json").out for oid in large), "large files arrive"
+            )
             self.ann.offline("stop")
         self.clone(self.bob)
         with closing(
