@@ -80,7 +80,7 @@ class RepositoryFile(Struct, frozen=True):
 def later_trackers(directory: Path, remote: str, text: str) -> tuple[str, ...]:
     """The trackers that a remote's default branch has added since `text` was its `.megalfs.toml`. Blocks.
 
-    A file that was never on that branch gets none, since its author may have left those trackers on purpose.
+    A file that was never on that branch gets none, since its author may have omitted those trackers on purpose.
     """
     with suppress(MegalfsError):
         named = RepositoryFile.parse(text).trackers

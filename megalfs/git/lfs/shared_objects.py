@@ -158,7 +158,7 @@ class SharedLfs:
         """Hides objects whose commits came and went between two states. Blocks.
 
         Args:
-            imported: the result of `Repos.large_files`. The caller must read it before it reads the refs.
+            imported: the objects to check. The caller must read `Repos.large_files` before it reads the refs.
         """
         gone, tips = imported, sorted(set(self._repos.refs(repo.id).values()))
         for with_history in (False, True):

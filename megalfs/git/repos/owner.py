@@ -64,9 +64,8 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
     imported, before = repos.large_files(repo.id), repos.states.newest(repo.id)
     signed = _sign_changes(store, repos, repo)
     try:
-        if imported := imported | _pushed_unsigned(
-            store, repos, repo, before[0].state.created if before else 0
-        ):
+        imported |= _pushed_unsigned(store, repos, repo, before[0].state.created if before else 0)
+        if imported:
             SharedLfs(store, repos, Objects(store)).take_back_unsigned(repo, imported)
     except MegalfsError as error:  # the state must still be announced; the next check tries again
         log.warning("%s: %s", repo.name, error)
