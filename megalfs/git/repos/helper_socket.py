@@ -52,6 +52,7 @@ log = logging.getLogger(__name__)
 
 READ_BYTES = 1 << 20
 REQUEST_S_MAX = 10.0
+FOLLOW_PAUSES_S = (0, *(2**each for each in range(12)))  # about an hour in all
 
 
 class LocalApi:
@@ -292,11 +293,19 @@ class LocalApi:
             ) from error
 
     async def _follow(self, url: RepoUrl) -> None:
-        """Makes this node keep and serve a repository that the user has cloned."""
-        try:
-            await self._sync.cloned(url.peer, url.repo)
-        except MegalfsError as error:
-            log.info("no copy of %s is kept: %s", url.repo, error)
+        """Makes this node keep and serve a repository that the user has cloned.
+
+        The owner has no state to send until its first bundle is made, which can take minutes. So this asks again.
+        """
+        for pause_s in FOLLOW_PAUSES_S:
+            await asyncio.sleep(pause_s)
+            try:
+                await self._sync.cloned(url.peer, url.repo, is_retry=pause_s > 0)
+            except MegalfsError as error:
+                level = logging.WARNING if pause_s == FOLLOW_PAUSES_S[-1] else logging.INFO
+                log.log(level, "no copy of %s is kept: %s", url.repo, error)
+            else:
+                return
 
     async def _bundles(self, url: RepoUrl, writer: asyncio.StreamWriter) -> list[Path]:
         """Fetches the history as bundles. If that fails, git's protocol transfers all of it."""

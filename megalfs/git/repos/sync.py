@@ -300,8 +300,10 @@ class RepoSync:
         await asyncio.to_thread(self._repos.follow, repo)
         return await self._bring(repo, is_asked=True)
 
-    async def cloned(self, creator: NodeKey, name: str) -> None:
+    async def cloned(self, creator: NodeKey, name: str, *, is_retry: bool = False) -> None:
         """Starts keeping and serving a copy of a repository that a local user has cloned from its owner.
+
+        A retry leaves a removed repository alone, since the user may have removed it after the clone.
 
         Raises:
             MegalfsError: the owner does not send its state.
@@ -315,6 +317,8 @@ class RepoSync:
                     f"{creator.peer_id} sent a repository that belongs to {signed.state.creator}"
                 )
             repo = signed.state.repo
+            if is_retry and await asyncio.to_thread(self._repos.is_gone, repo):
+                return
             if signed is not answer[-1] and signed.state.seq < await self._intake.top(repo):
                 continue  # we asked for all states, so this is no rollback
             await asyncio.to_thread(self._repos.set_gone, repo, is_gone=False)
