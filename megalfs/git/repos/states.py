@@ -56,6 +56,7 @@ class StateIntake:
         self._lock = lock
         self._changed = changed
         self._told_bytes = 0
+        self._private_ahead: dict[RepoId, SignedState] = {}  # received, but not stored yet
 
     def _follows(self, creator: NodeKey) -> bool:
         return creator in self._trusted() or any(each.key == creator for each in self._p2p.options.bootstrap)
@@ -102,6 +103,22 @@ class StateIntake:
             self._told_bytes = 0
             await for_asker(self._repos.make_room)
 
+    async def ask(self, peer: NodeKey, repo: RepoId | str, after: int) -> list[SignedState]:
+        """As `BundleTransfer.ask_states`. If the newest state is private, earlier ones cannot change the readers.
+
+        Otherwise a missed public state would open the large files of the private one.
+        """
+        answer = await self._transfer.ask_states(peer, repo, after)
+        newest = answer[-1].state
+        if newest.readers and newest.seq > await self.top(newest.repo):
+            self._private_ahead[newest.repo] = self._in_force(answer[-1])
+        return answer
+
+    def _in_force(self, signed: SignedState) -> SignedState:
+        """Returns `signed`, or a later private state that `ask` has received."""
+        ahead = self._private_ahead.get(signed.state.repo, signed)
+        return ahead if ahead.state.seq > signed.state.seq else signed
+
     async def take(self, signed: SignedState, source: NodeKey) -> None:
         """Handles a received state as `react` decides."""
         async with self._lock(signed.state.repo):
@@ -140,18 +157,20 @@ class StateIntake:
             # shared again, perhaps with fewer readers
             await for_asker(self._repos.set_gone, repo, is_gone=False)
             is_gone = False
+        if (in_force := self._in_force(signed)) is signed:
+            self._private_ahead.pop(repo, None)
         if not is_gone and (row is None or row.is_external):
-            await for_asker(self._repos.learn, signed)
+            await for_asker(self._repos.learn, in_force)
             if self._follows(creator):
                 await for_asker(self._repos.follow, repo)
         if not is_gone:
-            self._p2p.gossip.announce_state(signed)
+            self._p2p.gossip.announce_state(in_force)
 
     async def _has_chain(self, known: SignedState, new: SignedState, source: NodeKey) -> bool:
         """Whether a chain of states links `known` to `new`. It is requested from the sender, then the owner."""
         for peer in dict.fromkeys([source, new.state.creator]):
             try:
-                chain = await self._transfer.ask_states(peer, new.state.repo, known.state.seq)
+                chain = await self.ask(peer, new.state.repo, known.state.seq)
             except MegalfsError as error:
                 log.debug("no chain from %s: %s", peer, error)
                 continue
@@ -165,7 +184,7 @@ class StateIntake:
         heads: dict[NodeKey, SignedState] = {}
         for peer in peers[:ASKED_MAX]:
             try:
-                answer = await self._transfer.ask_states(peer, repo, top)
+                answer = await self.ask(peer, repo, top)
             except (PolicyError, RemoteProtocolError) as error:
                 await self.blame(peer, repo, f"served a forged state: {error}"[:200])
             except MegalfsError as error:
@@ -189,7 +208,7 @@ class StateIntake:
         top, lock = await self.top(repo), self._lock(repo)
         try:
             async with asyncio.timeout(within_s):
-                answer = await self._transfer.ask_states(peer, repo, top)
+                answer = await self.ask(peer, repo, top)
         except NotFoundError:
             return True
         newest = answer[-1].state

@@ -311,7 +311,7 @@ class RepoSync:
         known = self._repos.copy_named(creator, name)
         if known is not None and known.is_followed:
             return
-        for signed in (answer := await self.transfer.ask_states(creator, name, 0)):
+        for signed in (answer := await self._intake.ask(creator, name, 0)):
             if signed.state.creator != creator:
                 raise PolicyError(
                     f"{creator.peer_id} sent a repository that belongs to {signed.state.creator}"

@@ -28,6 +28,7 @@ from megalfs.git.repos.note_sync import NoteSync
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.patch_refs import patch_refs, take_patch
 from megalfs.git.repos.states import StateIntake
+from megalfs.git.repos.sync import RepoSync
 from megalfs.git.repos.transfer import read_states
 from megalfs.net.p2p.dial import open_stream
 from megalfs.net.p2p.stream import ACCESS_CHECK_S
@@ -195,6 +196,42 @@ def test_a_copy_asks_for_a_newer_state_if_a_bundle_is_gone(people):
         patch.setattr(note_sync, "STATE_CHECK_S", float("inf"))
         with bob.in_process():
             bob.until_commit("tiny", ann.head(path))
+
+
+@pytest.mark.parametrize("how", ["clone", "sync", "download"])
+def test_a_missed_public_state_does_not_open_a_private_copy(people, monkeypatch, how):
+    """Bob may already have large files of the private state that follows it."""
+    ann, bob, _ = people
+    state = shared(ann.start(), path := ann.repository(), "--reader", bob.key)
+    if how != "clone":
+        bob.start().git("clone", "-q", ann.url(), "work")
+        bob.until("tiny", here=True)
+        bob.stop()
+    for reader in ("all", bob.key):
+        newest = shared(ann, path, "--reader", reader)
+    lists, learn, start = [], Repos.learn, RepoSync.start
+
+    def recorded(self, signed):
+        learn(self, signed)
+        lists.append(self.access.readers(state.repo))
+
+    async def after_a_download(self):
+        async with self._lock(state.repo):
+            await self.catch_up(state.repo, state.creator, None)
+        missed, _ = await self.transfer.ask_states(state.creator, state.repo, state.seq)
+        await self.found(missed, state.creator)
+        await start(self)
+
+    monkeypatch.setattr(Repos, "learn", recorded)
+    if how == "download":
+        monkeypatch.setattr(RepoSync, "start", after_a_download)
+    bob.megalfs.ok("name", "set", "ann", ann.bootstrap)
+    with bob.in_process():
+        bob.git("clone", "-q", ann.url(), "again")
+        bob.until("tiny", seq=newest.seq)
+        assert {bool(each) for each in lists} == {True}
+        shared(ann, path, "--reader", "all")
+        wait_until(lambda: not lists[-1], "a later public state opens the copy")
 
 
 def add_states(owner, path, repo, count):
