@@ -282,9 +282,11 @@ class Remotes:
         An interruption closes the stream. Otherwise the next request would read this request's reply.
         """
         try:
-            found, is_private = await _holders(connection.remote, oid)
+            found, is_private, root = await _holders(connection.remote, oid)
             if not is_private:
                 self._private[url] = None
+            elif root:
+                self._private[url] = await asyncio.to_thread(_restrict_unsigned, self._repos, url.peer, root)
             elif not await asyncio.to_thread(self._knows_readers, url):
                 await self._catch_up(url)
                 remote = await self._links.open(
@@ -350,10 +352,12 @@ async def ask_holders(store: Store, text: str, oids: Iterable[Oid]) -> tuple[Hos
         remote, repo = await open_one(GET, url.repo), None
         try:
             for oid in oids:
-                reported, is_private = await _holders(remote, oid)
+                reported, is_private, root = await _holders(remote, oid)
                 found += reported
                 if is_private and not store.holds(oid):
-                    if repo is None:
+                    if root:
+                        repo = _restrict_unsigned(repos, url.peer, root)
+                    elif repo is None:
                         repo = await _readers_of(
                             repos, private.public, await open_one(STATE, f"{url.repo}#0")
                         )
@@ -405,8 +409,16 @@ async def _readers_of(repos: Repos, own: NodeKey, remote: PeerStream) -> RepoId:
     return state.repo
 
 
-async def _holders(remote: PeerStream | None, oid: Oid) -> tuple[tuple[HostPort, ...], bool]:
-    """The holders of an object, and whether it is restricted to the readers of a private repository."""
+def _restrict_unsigned(repos: Repos, owner: NodeKey, root: str) -> RepoId:
+    """Restricts a repository to its owner until a state names the readers. Returns its id. Blocks."""
+    repo = RepoId.of(root, owner)
+    if not repos.access.readers(repo):
+        repos.access.set_readers(repo, [owner])
+    return repo
+
+
+async def _holders(remote: PeerStream | None, oid: Oid) -> tuple[tuple[HostPort, ...], bool, str]:
+    """The holders of an object, whether its repository is private, and its root commit if it has no state yet."""
     assert remote is not None
     await remote.stream.send(encode({"oid": str(oid)}))
     answer = await _answer(remote)
@@ -416,7 +428,7 @@ async def _holders(remote: PeerStream | None, oid: Oid) -> tuple[tuple[HostPort,
     reported = tuple(HostPort.parse(str(each)) for each in found)
     # The user named this key, and it authenticated from this host. So the host's other ports count as named too.
     reach.name(each for each in reported if each.host == remote.stream.host)
-    return reported, answer.get("private") is True
+    return reported, answer.get("private") is True, str(answer.get("root", ""))
 
 
 async def _answer(remote: PeerStream) -> dict[str, object]:

@@ -4,6 +4,7 @@
               client  {"oid": "..."}
               server  {"http": ["HOST:PORT", ...]}          sent after it imports the object, if the repository has it
                       a private repository adds "private": true; its state lists the readers
+                      until its first state, it also adds "root": "COMMIT", from which its id follows
     lfs-put   subject: a repository that the client may push to
               client  {"oid": "...", "size": 5, "http": ["HOST:PORT", ...]}
               server  {"send": false}, after it has pulled the object from there; or {"send": true}
@@ -78,6 +79,7 @@ class LfsLinks:
             await stream.refuse(error)
             return
         await stream.accept(partial(for_asker, self._repos.check_reader, stream.peer, repo.id))
+        is_signed = False
         while frame := await _next(stream):
             oid = Oid.parse(str(decode(frame).get("oid")))
             try:
@@ -92,6 +94,9 @@ class LfsLinks:
             answer: dict[str, object] = {"http": found[:ADDRESSES_MAX]}
             if await asyncio.to_thread(self._repos.access.readers, repo.id):
                 answer["private"] = True
+                is_signed = is_signed or bool(await asyncio.to_thread(self._repos.states.newest, repo.id))
+                if not is_signed:
+                    answer["root"] = repo.root
             await stream.send(encode(answer))
         await stream.finish()
 

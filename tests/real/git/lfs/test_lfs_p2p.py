@@ -614,6 +614,35 @@ def test_a_pushed_file_is_private_before_the_owner_signs_that(new):
     assert not is_given(bob, pushed)
 
 
+@pytest.mark.parametrize("how", ["no node", "node", "megalfs pull"])
+def test_private_large_files_need_no_signed_state(new, how):
+    """A state waits for its bundle. Here Ann's node cannot write one."""
+    ann, bob = new("ann"), new("bob")
+    (ann.root / "repos").mkdir(exist_ok=True)
+    (obstacle := ann.root / "repos" / "bundles").touch()
+    ann.share(work := ann.repository(FILES), "--reader", bob.key, "--allow", bob.key)
+    ann.with_node()
+    if how == "node":
+        bob.with_node()
+    skip = ["-c", "lfs.fetchexclude=*"] * (how == "megalfs pull")
+    bob.git(*skip, "clone", "-q", f"{ann.url()}?addr={ann.addr}", clone := bob.directory / "clone")
+    if skip:
+        bob.ok("pull", ".", cwd=clone)
+    assert {name: (clone / name).read_bytes() for name in FILES} == FILES
+    if how != "node":
+        bob.run("node", "stop")  # the one that git has started
+        bob.with_node()
+    bob.commit(clone, {"pushed.bin": (pushed := content(3, 50_000))})
+    bob.git("push", "origin", "HEAD:topic", cwd=clone)
+    files = [*FILES.values(), pushed]
+    assert [is_given(bob, data) for data in files] == [False] * 3
+    assert ann.ok("repo", "list", "--json").records[0]["seq"] == 0
+    if how == "node":
+        obstacle.unlink()
+        ann.share(work, "--reader", "all")
+        wait_until(lambda: all(is_given(bob, data) for data in files), "the first state sets the readers")
+
+
 def test_files_outside_the_history_stay_private_when_a_repository_opens(new):
     ann, bob = new("ann").with_node(), new("bob").with_node()
     files = old, removed, refused = [content(seed, 50_000) for seed in range(3)]
