@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.core.dht import commit_target
+from megalfs.core.dht import Renewals, commit_target
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.server_urls import ServerUrl, refs_digest
 from megalfs.errors import MegalfsError, NotAuthorisedError, PolicyError, TemporaryError
@@ -125,15 +125,22 @@ class GittorrentPeers:
 
     async def _review(self) -> None:
         """Removes mirrors that are unused, or that their server no longer shows to everyone."""
+        checks, clock = Renewals(REVIEW_S), asyncio.get_running_loop().time
         while True:
             await asyncio.to_thread(self.mirrors.sweep, now_s())
             self._changed()
-            for mirror in await asyncio.to_thread(self.mirrors.all) if self._finder.is_on else ():
+            mirrors = await asyncio.to_thread(self.mirrors.all) if self._finder.is_on else ()
+            by_target, now = {each.url.target: each for each in mirrors}, clock()
+            checks.want(by_target)
+            for target in checks.due(now):
+                mirror, is_ok = by_target[target], True
                 try:
                     await self._list(mirror.url, mirror.ca_file)
                 except MegalfsError as error:
                     log.info("%s: %s", mirror.url, error)
-            await asyncio.sleep(REVIEW_S)
+                    is_ok = False  # a node often starts before the network does
+                checks.done(now, target, is_ok=is_ok)
+            await asyncio.sleep(checks.pause_s(clock()))
 
 
 class LimitedPipe:

@@ -6,15 +6,18 @@ import asyncio
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from helpers_p2p import P2pNode
+from nodes import until
 
+from megalfs.config import Settings
 from megalfs.core.dht import DhtItem, commit_target
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.server_urls import ServerUrl
 from megalfs.core.signing import SigningKey
-from megalfs.errors import PolicyError, SpaceError, TemporaryError
+from megalfs.errors import NotAuthorisedError, PolicyError, SpaceError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.git.repos import gittorrent_peers
 from megalfs.git.repos.dht_listing import Listed, chosen_targets, listing
@@ -71,6 +74,31 @@ def test_a_mirror_follows_its_server_and_expires(tmp_path: Path) -> None:
         for days in (29, 31):
             mirrors.sweep(mirror.fetched_at + days * 86400)
             assert mirror.path.exists() is (days < 30)
+
+
+def test_a_mirror_is_checked_again_if_the_node_starts_offline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user, url = P2pNode(tmp_path), ServerUrl.parse("https://127.0.0.1/tiny")
+    clone = user.repository() / ".git"
+    answers = iter([TemporaryError("no network"), NotAuthorisedError("private now")])
+
+    async def check(*_: object, **__: object) -> None:
+        raise next(answers)
+
+    async def review(mirrors: Mirrors) -> None:
+        peers = gittorrent_peers.GittorrentPeers(Settings(), mirrors, Mock(is_on=True), lambda: None)
+        peers.start()
+        await until(lambda: not listed.path.exists())
+        await peers.close()
+
+    monkeypatch.setattr(gittorrent_peers, "check_public", check)
+    monkeypatch.setattr("megalfs.core.dht.RETRY_S", 0.01)
+    with closing(Repos(Root.open(user.megalfs.root, create=False))) as repos:
+        mirrors = Mirrors(repos)
+        mirrors.fill(url, shared_refs(clone), clone, ca_file="", bytes_max=10**6)
+        (listed,) = mirrors.all()
+        asyncio.run(review(mirrors))
 
 
 @pytest.mark.parametrize("text", ["http://127.0.0.1/a", "ssh://127.0.0.1/a", "git://127.0.0.1/a"])
