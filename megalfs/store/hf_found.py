@@ -59,7 +59,7 @@ SHARED_MARKER = ".huggingface-shared-blobs"  # see huggingface_hub/utils/_shared
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
 _SNAPSHOT = re.compile(r"/(models|datasets|spaces|kernels)--[^/]+/snapshots/")
-_restricting = threading.Lock()  # SQLite has no queue: threads that write at once would sleep and try again
+_restricting = threading.RLock()  # SQLite has no queue: threads that write at once would sleep and try again
 
 
 class FoundFile(Struct, frozen=True):
@@ -399,7 +399,7 @@ class FoundModels:
             if progress is not None:
                 progress(size)
 
-        if take_up_found(self._store, path, oid, progress=count, is_shared=oid in self._shared):
+        if take_up_found(self._store, path, oid, progress=count, is_shared=self.is_shared):
             return True
         if unread:
             log.warning("%s cannot be read now, and is not used", path)
@@ -462,6 +462,9 @@ class FoundModels:
                 # Commands append too. A crash may have cut the last line short.
                 with suppress(OSError), open(self._list, "ab", opener=partial(os.open, mode=0o600)) as file:
                     file.write("".join(f"\n{oid}" for oid in fresh).encode())
+        if fresh:
+            with _restricting:  # a thread may still be writing a restriction that the caller must lift
+                pass
         return fresh
 
     def shared_models(self) -> list[tuple[Model, bool]]:
@@ -495,19 +498,21 @@ def take_up_found(
     oid: Oid,
     *,
     progress: Callable[[int], None] | None = None,
-    is_shared: bool,
+    is_shared: Callable[[Oid], bool],
 ) -> bool:
     """As `ingest.take_up`, for a file that the user keeps owning.
 
     Args:
-        is_shared: if False, only the cluster gets the file, unless it was public before.
+        is_shared: called after the hashing. If False, only the cluster gets the file, unless it was public before.
     """
 
     def coming(oids: Sequence[Oid]) -> None:
         if not _is_written_here(store, path, oid):
             note_found(store.root, path)
-        if not is_shared and store.find(oid) is None:
-            _restrict(store, oids)
+        if not is_shared(oid) and store.find(oid) is None:
+            with _restricting:
+                if not is_shared(oid):
+                    _restrict(store, oids)
 
     return take_up(store, path, oid, progress=progress, coming=coming)
 
