@@ -356,8 +356,7 @@ class PeerNode:
 
     def give_out(self, oids: Iterable[Oid]) -> None:
         """Lets all peers read the local files of a public Hub model, once the user loads it. Blocks."""
-        if self.found is not None and (fresh := self.found.share(oids)):
-            self.open_up(*fresh)
+        if self.found is not None and self.found.share(oids, self.open_up):
             self.announcer.wake()
 
     def _is_being_hashed(self, oid: Oid) -> bool:

@@ -142,6 +142,7 @@ class FoundModels:
         self._hashing: dict[Oid, threading.Lock] = {}
         self._rejected: dict[Path, tuple[Stamp, float]] = {}  # until the stamp changes, or the time comes
         self._shared: set[Oid] = set()
+        self._unopened: set[Oid] = set()  # shared, but the table of readers may still restrict them
         self._public: set[Oid] = set()  # all files passed to `share`, also those that have yet to arrive
         self._unlinked: dict[Path, tuple[list[int], dict[str, list[Path]]]] = {}  # see `_small_unlinked`
 
@@ -451,20 +452,28 @@ class FoundModels:
         with waiting():
             return any(is_found(self._store.root, path) for path, _ in self._candidates(oid))
 
-    def share(self, oids: Iterable[Oid]) -> list[Oid]:
-        """Makes found files public. Returns those that were not public before."""
+    def share(self, oids: Iterable[Oid], open_up: Callable[..., None] = lambda *_: None) -> list[Oid]:
+        """Makes found files public. Returns those that were not public before.
+
+        Args:
+            open_up: lifts the restrictions of those files. If it fails, the next call passes them again.
+        """
         self._scan_once()
         with self._lock:
             self._public.update(oids := list(oids))
-            fresh = [oid for oid in oids if oid in self._files and oid not in self._shared]
-            if fresh:
-                self._shared.update(fresh)
-                # Commands append too. A crash may have cut the last line short.
-                with suppress(OSError), open(self._list, "ab", opener=partial(os.open, mode=0o600)) as file:
-                    file.write("".join(f"\n{oid}" for oid in fresh).encode())
-        if fresh:
-            with _restricting:  # a thread may still be writing a restriction that the caller must lift
-                pass
+            self._unopened.update(oid for oid in oids if oid in self._files and oid not in self._shared)
+            fresh = [oid for oid in oids if oid in self._unopened]
+            self._shared.update(fresh)
+        if not fresh:
+            return []
+        with _restricting:  # a thread may still be writing a restriction that must be lifted
+            pass
+        open_up(*fresh)
+        with self._lock:
+            self._unopened.difference_update(fresh)
+            # Commands append too. A crash may have cut the last line short.
+            with suppress(OSError), open(self._list, "ab", opener=partial(os.open, mode=0o600)) as file:
+                file.write("".join(f"\n{oid}" for oid in fresh).encode())
         return fresh
 
     def shared_models(self) -> list[tuple[Model, bool]]:

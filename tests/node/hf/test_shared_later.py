@@ -8,8 +8,11 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from hub_nodes import fill_cache, has, hub_node, oid_of
+from hub_nodes import fill_cache, get, has, hub_node, oid_of
+from nodes import until
 from stand_in_hub import StandInHub
+
+from megalfs.errors import SpaceError
 
 NAME = "acme/minilm"
 WEIGHTS = Random(7).randbytes(100_000)
@@ -26,6 +29,30 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]
     with StandInHub().running() as hub:
         fill_cache(tmp_path / "hub", NAME, hub.add(NAME, {"model.safetensors": WEIGHTS}))
         yield hub
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_next_load_completes_an_interrupted_one(tmp_path, hub, monkeypatch, restarts):
+    def failing(*_):
+        raise SpaceError("the disk is full")
+
+    async def load(node):
+        assert (await get(node, REVISION)).status == 200
+        await until(lambda: node.may_read(None, OID))
+
+    async def scene():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert await asyncio.to_thread(node.found.take_up, OID)
+            with monkeypatch.context() as patch:
+                patch.setattr(node.repos.access, "set_readers_of_all", failing)
+                with pytest.raises(SpaceError):
+                    node.give_out([OID])
+            if not restarts:
+                await load(node)
+        async with hub_node(tmp_path, hub.url) as node:
+            await load(node)
+
+    asyncio.run(scene())
 
 
 def test_the_model_is_loaded_while_it_is_hashed_for_the_cluster(tmp_path, hub):
