@@ -290,7 +290,7 @@ class HubAnswers:
     # --- on the disk -------------------------------------------------------------------------------------------
 
     def unconfirmed(self) -> Iterator[tuple[HfRepo, str, Path]]:
-        """The commits that the Hub has named only to a token, because it limited other requests. They may be public.
+        """The commits that may be public, but could not be shared yet, as during a rate limit.
 
         Each comes with its mark, which the caller removes once the Hub has answered without a token.
         """

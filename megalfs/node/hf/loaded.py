@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from megalfs.errors import MegalfsError, TemporaryError
+from megalfs.errors import BusyError, MegalfsError, SpaceError, StoreError, TemporaryError
 from megalfs.net.hf import Hub, HubLimitError
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import in_daemon_thread
@@ -109,7 +109,7 @@ class LoadedModels:
             await in_daemon_thread(self._confirm)
 
     def _confirm(self) -> None:
-        """Asks without a token about the commits that were loaded with one during a rate limit. Blocks."""
+        """Asks without a token about the commits that were loaded, but could not be shared then. Blocks."""
         hub = self._hub
         for repo, commit_id, mark in hub.answers.unconfirmed():
             try:
@@ -122,7 +122,7 @@ class LoadedModels:
                     self._node.announcer.wake()
             except HubLimitError:
                 return
-            except TemporaryError:
+            except (TemporaryError, BusyError, SpaceError, StoreError):
                 continue
             except MegalfsError as error:
                 log.info("%s stays private: %s", repo.path, error)
@@ -144,7 +144,10 @@ class LoadedModels:
             commit = hub.commit(repo, revision)
             self._others.note(hub, repo, commit)
             if not commit.is_restricted:
-                self._share(hub, repo, commit)
+                try:
+                    self._share(hub, repo, commit)
+                except MegalfsError:  # the client has its files, and will not ask again
+                    hub.answers.confirm_later(repo, commit.id)
 
     def _share(self, hub: KnownHub, repo: HfRepo, commit: Commit) -> list[Oid]:
         """Shares the found files of a public commit. Returns the oids of all its large files. Blocks."""

@@ -12,7 +12,7 @@ from hub_nodes import fill_cache, get, has, hub_node, oid_of
 from nodes import until
 from stand_in_hub import StandInHub
 
-from megalfs.errors import SpaceError
+from megalfs.errors import BusyError, SpaceError, StoreError
 
 NAME = "acme/minilm"
 WEIGHTS = Random(7).randbytes(100_000)
@@ -29,6 +29,40 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]
     with StandInHub().running() as hub:
         fill_cache(tmp_path / "hub", NAME, hub.add(NAME, {"model.safetensors": WEIGHTS}))
         yield hub
+
+
+@pytest.mark.parametrize("status", [429, 503])
+def test_the_hub_refuses_the_list_for_a_moment(tmp_path, hub, status):
+    hub.refuses, hub.refusal, hub.refuses_below = 2, status, f"/api/models/{NAME}/tree"
+
+    async def scene():
+        async with hub_node(tmp_path, hub.url) as node, hub_node(tmp_path / "stranger") as stranger:
+            await until(lambda: OID in node.announcer.found)
+            assert (await get(node, REVISION)).status == 200
+            await until(lambda: node.may_read(None, OID))
+            assert await has(stranger, node, WEIGHTS)
+
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize("kind", [BusyError, SpaceError, StoreError])
+def test_the_table_of_readers_fails_for_a_moment(tmp_path, hub, monkeypatch, kind):
+    async def scene():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert await asyncio.to_thread(node.found.take_up, OID)
+            write, errors = node.repos.access.set_readers_of_all, [kind("not now"), kind("not yet")]
+
+            def failing(*args):
+                if errors:
+                    raise errors.pop()
+                write(*args)
+
+            monkeypatch.setattr(node.repos.access, "set_readers_of_all", failing)
+            assert (await get(node, REVISION)).status == 200
+            await until(lambda: node.may_read(None, OID))
+            assert not errors
+
+    asyncio.run(scene())
 
 
 @pytest.mark.parametrize("restarts", [False, True])
