@@ -264,9 +264,10 @@ class Routes:
             return self._node.limits.all_up.debt_s(count)
 
         headers, blocks = await for_asker(self._bulk_answer, request, decode_oids(await request.read()))
-        response = await send_blocks(request, blocks, headers, pause_s=pause_s)
-        self._node.swarms.totals.bulk_answers += 1
-        return response
+        try:
+            return await send_blocks(request, blocks, headers, pause_s=pause_s)
+        finally:  # a client may disconnect as soon as it has its last blob
+            self._node.swarms.totals.bulk_answers += 1
 
     def _bulk_answer(self, request: web.Request, oids: list[Oid]) -> tuple[dict[str, str], Iterator[bytes]]:
         """The headers and the body. The body omits a blob that becomes readable after the headers are made."""

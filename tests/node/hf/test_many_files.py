@@ -387,6 +387,25 @@ def test_a_bulk_answer_has_found_files_for_their_readers_only(tmp_path, images, 
     asyncio.run(scene())
 
 
+def test_an_answer_counts_if_the_client_leaves_with_its_last_file(tmp_path, hub, images, secret, monkeypatch):
+    has_left, read_blobs = threading.Event(), routes.read_blobs
+
+    def ending_late(*args):
+        yield from read_blobs(*args)
+        has_left.wait(60)
+
+    async def scene():
+        async with hub_node(tmp_path / "old", cluster_secret=secret) as old:
+            await until(lambda: old.announcer.found)
+            await by_pull(tmp_path, hub, images, peers=peers(old), cluster_secret=secret)
+            has_left.set()
+        return old.swarms.totals.bulk_answers
+
+    monkeypatch.setattr(routes, "read_blobs", ending_late)
+    fill_cache(tmp_path / "old/hub", NAME, images)
+    assert asyncio.run(scene()) == 1
+
+
 @pytest.mark.parametrize("is_gated", [False, True])
 def test_a_new_member_pulls_private_files_in_one_request(tmp_path, hub, images, secret, is_gated):
     async def scene():
