@@ -114,6 +114,10 @@ class StateIntake:
             self._private_ahead[newest.repo] = self._in_force(answer[-1])
         return answer
 
+    def lacks_private_state(self, repo: RepoId) -> bool:
+        """Whether `ask` has received a private state that is not stored yet."""
+        return repo in self._private_ahead
+
     def _in_force(self, signed: SignedState) -> SignedState:
         """Returns `signed`, or a later private state that `ask` has received."""
         ahead = self._private_ahead.get(signed.state.repo, signed)
@@ -219,6 +223,7 @@ class StateIntake:
                     await self._take(signed, peer)
         if not newest.readers or newest.seq <= await self.top(repo):
             return True
+        self._changed(repo)  # the sync loop asks again
         return {newest.creator, *newest.readers} == set(await for_asker(self._repos.access.readers, repo))
 
     async def top(self, repo: RepoId) -> int:

@@ -149,11 +149,15 @@ class RepoSync:
         states = await asyncio.to_thread(self._repos.states.newest, repo.id)
         announced = announced_seq(self._p2p.gossip.gossip, repo.id)
         is_private = bool(states and states[0].state.readers)  # not gossiped, so we poll the owner
-        is_private |= await asyncio.to_thread(self._repos.is_gone, repo.id)
+        is_private |= await self._may_be_private(repo.id)
         is_behind = next_step(states, announced, None) is Step.ASK  # too large for gossip, or lost
         if is_private or is_behind or self._rounds.is_retry(repo.id):  # a newer state may have other bundles
             await self._intake.ask_around(repo.id, self.sources.holders(repo.id))
         await self._bring(repo.id, is_asked=False)
+
+    async def _may_be_private(self, repo: RepoId) -> bool:
+        """Whether a private state may follow our newest one. A withdrawn repository can return as a private one."""
+        return await asyncio.to_thread(self._repos.is_gone, repo) or self._intake.lacks_private_state(repo)
 
     # --- ours ------------------------------------------------------------------------------------------------
 
@@ -401,8 +405,8 @@ class RepoSync:
             self.moved(repo)
         if states[0].state.readers:
             return row, states[0]  # its owner is asked again in every round
-        is_gone = await asyncio.to_thread(self._repos.is_gone, repo)  # it may return as a private one
-        if can_seed and not is_gone and announced_seq(self._p2p.gossip.gossip, repo) <= states[0].state.seq:
+        is_public = not await self._may_be_private(repo)
+        if can_seed and is_public and announced_seq(self._p2p.gossip.gossip, repo) <= states[0].state.seq:
             self._rounds.settled(repo)
         else:
             self._rounds.failed(self._node.now(), repo)

@@ -223,6 +223,7 @@ def test_a_missed_public_state_does_not_open_a_private_copy(people, monkeypatch,
         await start(self)
 
     monkeypatch.setattr(Repos, "learn", recorded)
+    monkeypatch.setattr(note_sync, "STATE_CHECK_S", float("inf"))
     if how == "download":
         monkeypatch.setattr(RepoSync, "start", after_a_download)
     bob.megalfs.ok("name", "set", "ann", ann.bootstrap)
