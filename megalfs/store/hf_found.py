@@ -507,20 +507,24 @@ def take_up_found(
     oid: Oid,
     *,
     progress: Callable[[int], None] | None = None,
-    is_shared: Callable[[Oid], bool],
+    is_shared: bool | Callable[[Oid], bool],
 ) -> bool:
     """As `ingest.take_up`, for a file that the user keeps owning.
 
     Args:
-        is_shared: called after the hashing. If False, only the cluster gets the file, unless it was public before.
+        is_shared: if False, only the cluster gets the file, unless it was public before.
+            A function is called after the hashing.
     """
+
+    def is_private() -> bool:
+        return not (is_shared(oid) if callable(is_shared) else is_shared)
 
     def coming(oids: Sequence[Oid]) -> None:
         if not _is_written_here(store, path, oid):
             note_found(store.root, path)
-        if not is_shared(oid) and store.find(oid) is None:
+        if is_private() and store.find(oid) is None:
             with _restricting:
-                if not is_shared(oid):
+                if is_private():
                     _restrict(store, oids)
 
     return take_up(store, path, oid, progress=progress, coming=coming)

@@ -297,7 +297,7 @@ class FromDisk:
             if not found.exists():
                 restore_name(found)
             before = stamp_of(found)
-            if take_up_found(store, found, oid, progress=count, is_shared=lambda _: True):
+            if take_up_found(store, found, oid, progress=count, is_shared=True):
                 return True
             if stamp_of(found) == before:
                 if job.refusal and before and read < before.size and os.access(found, os.R_OK):

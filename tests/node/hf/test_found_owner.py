@@ -61,7 +61,7 @@ def pull(store: Store, target: str, dest: Path, *, link: LinkMode = "auto", forc
 def found_file(store: Store, path: Path) -> Path:
     path.parent.mkdir(exist_ok=True)
     path.write_bytes(WEIGHTS)
-    assert take_up_found(store, path, oid_of(WEIGHTS), is_shared=lambda _: True)
+    assert take_up_found(store, path, oid_of(WEIGHTS), is_shared=True)
     return path
 
 
