@@ -198,7 +198,7 @@ def half_done(root: Root) -> list[HalfDone]:
     """The unfinished pulls in all directories that this root knows."""
     here, found = root.owner(), []
     for directory in _partial_directories(root):
-        for path in sorted(directory.glob(f".*{STATE_SUFFIX}")):
+        for path in _hidden_files(directory, STATE_SUFFIX):
             with suppress(OSError):
                 state = read_state(path)
                 if state is None:
@@ -247,10 +247,17 @@ def _partial_directories(root: Root) -> list[Path]:
     return found
 
 
+def _hidden_files(directory: Path, suffix: str) -> list[Path]:
+    """A failing disk gives no files. Its directories can seem intact, since the kernel caches their attributes."""
+    with suppress(OSError):
+        return sorted(directory.glob(f".*{suffix}"))
+    return []
+
+
 def _remove_partials(store: Store, directory: Path, report: GcReport) -> set[Oid]:
     """Returns the blobs whose partials stay."""
     here, begun = store.root.owner(), set()
-    for state_path in directory.glob(f".*{STATE_SUFFIX}"):
+    for state_path in _hidden_files(directory, STATE_SUFFIX):
         with suppress(OSError):
             state = read_state(state_path)
             if is_abandoned(state_path, state, here) and silence_s(state_path) >= PARTIAL_AGE_S:
@@ -260,7 +267,7 @@ def _remove_partials(store: Store, directory: Path, report: GcReport) -> set[Oid
                 report.remove(state_path)
             elif state is not None:
                 begun.add(state.oid)
-    for part in directory.glob(f".*{PART_SUFFIX}"):  # its sidecar is gone: a crash between two removals
+    for part in _hidden_files(directory, PART_SUFFIX):  # its sidecar is gone: a crash between two removals
         state_path = part.with_name(part.name.removesuffix(PART_SUFFIX) + STATE_SUFFIX)
         with suppress(OSError):
             if not exists(state_path) and silence_s(part) >= PARTIAL_AGE_S:
