@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import shlex
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -15,13 +16,14 @@ from megalfs.cli.progress import HashProgress
 from megalfs.cli.ui import count_text
 from megalfs.core.hf import is_sha1
 from megalfs.errors import IntegrityError, NotFoundError
-from megalfs.store.files import real_path
+from megalfs.store.files import ABSENT, mapped_error, real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache
 from megalfs.store.hf_contents import ModelFile, actual_etag, files_of, model_folder, record_damage
 from megalfs.store.hf_found import candidate_folders, how_to_remove, hub_name, is_local_download
 from megalfs.store.holdings import tree_of, without_evicted
 from megalfs.store.mounts import waiting
 from megalfs.store.moves import trees_around
+from megalfs.store.stamp import ChangedError, open_regular
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -44,7 +46,7 @@ def run_verify(context: Context) -> int:
     """Checks the TARGETs, or everything.
 
     Raises:
-        IntegrityError: a file is missing or has other bytes.
+        IntegrityError: a file is missing, unreadable or has other bytes.
         NotFoundError: a TARGET is unknown, or has a file that cannot be checked.
     """
     ui, targets = context.ui, context.args.targets
@@ -59,8 +61,10 @@ def run_verify(context: Context) -> int:
                 record_damage(store, damaged)
     if unchecked and (changed or damaged or not targets):
         ui.warn(_unchecked_text(unchecked))
+    if bad := changed + [file.path for file in damaged]:
+        _check_readable(bad[0], of=len(bad))
     if changed:
-        others = len(changed) + len(damaged) - 1
+        others = len(bad) - 1
         raise IntegrityError(
             f"{str(changed[0])!r} no longer holds what was published{f', nor do {others} others' if others else ''}",
             hint="they are not served; pull fetches the blob again, publish offers the new bytes",
@@ -75,6 +79,18 @@ def run_verify(context: Context) -> int:
         )
         raise NotFoundError(_unchecked_text(unchecked), hint=hint)
     return 0
+
+
+def _check_readable(path: Path, *, of: int) -> None:
+    """Raises IntegrityError if a bad file cannot be read at all. Its content may then be intact."""
+    try:
+        with suppress(ChangedError), os.fdopen(open_regular(real_path(path)), "rb") as opened:
+            opened.read(1)
+    except OSError as error:
+        if error.errno not in ABSENT:
+            more = f"; {of} files are bad" if of > 1 else ""
+            text = f"{mapped_error(error, f'cannot read {str(path)!r}')}{more}"
+            raise IntegrityError(text, hint="check its disk and its mode, then verify again") from error
 
 
 def _named(context: Context, store: Store | None) -> _Work:

@@ -20,10 +20,17 @@ from stand_in_hub import StandInHub
 WEIGHTS = {name: Random(name).randbytes(2 << 20) for name in ("far", "near", "new", "pulled", "kept")}
 NODE = ("node", "start", "--addr", "127.0.0.1:0")
 FAULTS = pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL], ids=["hangs", "fails"])
+# The kernel answers `stat` from its cache after a server has died: FUSE for a second, NFS for up to a minute.
+CACHES = pytest.mark.parametrize("cached_s", [0, 600], ids=["uncached", "cached"])
 
 
 @pytest.fixture
-def outage(tmp_path):
+def cached_s():
+    return 1
+
+
+@pytest.fixture
+def outage(tmp_path, cached_s):
     """Mounts `disk`. It hangs within `with outage():`. After SIGKILL, every call on it fails."""
     if os.geteuid() or not os.access("/dev/fuse", os.F_OK):
         pytest.skip("no FUSE (needs root)")
@@ -40,7 +47,8 @@ def outage(tmp_path):
             server.send_signal(signal.SIGCONT)
 
     with ExitStack() as stack:
-        server = stack.enter_context(subprocess.Popen([need(BINDFS) / "bindfs", "-f", *paths]))
+        cache = f"-oattr_timeout={cached_s},entry_timeout={cached_s}"
+        server = stack.enter_context(subprocess.Popen([need(BINDFS) / "bindfs", "-f", cache, *paths]))
         stack.callback(server.kill)
         wait_until(paths[1].is_mount, "the disk is mounted")
         stack.callback(subprocess.run, ["umount", "--lazy", paths[1]], check=True)
@@ -123,6 +131,25 @@ def test_commands_skip_the_mount_and_forget_nothing(tmp_path, outage, bob):
     bob.ok("verify", tmp_path / "disk/copy")
 
 
+@CACHES
+def test_commands_go_on_beside_a_failed_mount(tmp_path, outage, bob):
+    attach(bob, tmp_path, "symlink")
+    node = bob.serve(*NODE)
+    bob.ok("keep", "hf://acme/kept", "--dir", disk := tmp_path / "disk")
+    bob.ok("pull", "hf://acme/pulled", "-o", disk / "pulled")
+    bob.ok("pull", "hf://acme/near", "-o", "near")
+    version = Path(bob.ok("keep", "hf://acme/new").out.strip()).resolve(strict=True)
+    subprocess.run(["find", disk, "-exec", "stat", "{}", "+"], check=True, capture_output=True)
+    with outage(signal.SIGKILL):
+        for line in ("ls", "status", "gc", "rm near", "drop hf://acme/new"):
+            bob.ok(*line.split())
+        wait_until(lambda: not version.exists(), "the dropped version is removed")
+        assert f"{disk}/pulled/model.safetensors" in bob.ok("ls", "--json").out
+        refused = bob.run("verify")
+        assert (refused.code, f"cannot read '{disk}/" in refused.err) == (4, True), refused.err
+    assert "Traceback" not in node.err
+
+
 def test_a_pull_outlasts_the_seeders_outage(tmp_path, outage, bob, megalfs):
     node = bob.serve(*NODE)
     link = published(bob, tmp_path / "disk/model/file", content := Random(3).randbytes(40 << 20))
@@ -172,7 +199,7 @@ def test_names_on_other_disks_are_kept_and_dropped(tmp_path, outage, bob, fault)
         version = Path(bob.ok("keep", "hf://acme/new").out.strip()).resolve(strict=True)
         bob.ok("drop", "hf://acme/new")
         wait_until(lambda: not version.exists(), "the dropped version is removed")
-        assert [each.wait().code for each in others] == [0, 0]
+        assert [each.wait().code for each in others] == [0, 0], [each.err for each in others]
     assert (waiting.wait().code == 0) == (fault == signal.SIGSTOP), waiting.err
     assert "Traceback" not in node.err
 
