@@ -302,6 +302,14 @@ def is_whole(store: Store, version: Version) -> bool:
     with using(version.path):
         if not exists(Path(version.path)):
             return False
+        if _has_all_files(store, version):
+            return True
+        with suppress(FileNotFoundError):
+            os.statvfs(version.path)  # raises if the disk fails; `stat` may come from the kernel's cache
+    return False
+
+
+def _has_all_files(store: Store, version: Version) -> bool:
     try:
         if indexed_path(version) != Path(version.path):
             follow_move(store, indexed_path(version))
@@ -321,7 +329,8 @@ def hash_again(store: Store, version: Version, progress: Callable[[int], None]) 
     if not store.holds(Oid.parse(version.oid)) and version.kind == "tree":
         return False
     files = [(Path(os.fsdecode(path)), oid) for path, oid in _files(store, version)]
-    are_there = all(exists(path) and not path.is_symlink() for path, _ in files)
+    with using(version.path):
+        are_there = all(exists(path) and not path.is_symlink() for path, _ in files)
     return are_there and all(take_up(store, path, oid, progress=progress) for path, oid in files)
 
 
