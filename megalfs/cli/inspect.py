@@ -277,7 +277,7 @@ def _gc(context: Context) -> int:
             sweep_lists(store.root.path)
     for place in context.hub_caches():
         for path in left_in(place):
-            with suppress(PermissionError):  # a sticky directory protects another user's link
+            with suppress(OSError):  # a sticky directory protects another user's link, or the disk fails
                 report.remove(path)
     for oid in report.forgotten:
         ui.answer(

@@ -121,7 +121,7 @@ def _without_model_files(
     store: Store, found: list[Holding], models: list[Model], downloaded: set[Path], names: Container[str]
 ) -> Iterator[Holding]:
     """Leaves out the files that the line of a found, downloaded or kept model covers."""
-    folders = {Path(os.path.realpath(model.path)) for model in models}
+    folders = {real_path(model.path) for model in models}
     kept = {path for held in found if held.is_directory for path in held.paths if VERSIONS in path.parts}
 
     def is_covered(path: Path) -> bool:
@@ -130,7 +130,7 @@ def _without_model_files(
         if path in downloaded or is_in_cache(path) or (kept and not kept.isdisjoint(path.parents)):
             return True
         is_of_model = "snapshots" in path.parts or is_found(store.root, path)
-        return is_of_model and not folders.isdisjoint(Path(os.path.realpath(path)).parents)
+        return is_of_model and not folders.isdisjoint(real_path(path).parents)
 
     for held in found:
         paths = [path for path in held.paths if not store.root.has_blob_at(path)]

@@ -298,7 +298,12 @@ class Store:
             fd = open_regular(place.path)
         except (OSError, ChangedError):
             return None  # moved or unmounted: not withdrawn, since it may return unchanged
-        stamp = Stamp.of_fd(fd)
+        try:
+            stamp = Stamp.of_fd(fd)
+        except OSError:
+            with suppress(OSError):
+                os.close(fd)
+            return None
         is_small = (
             stamp != place.stamp and stamp.size == place.stamp.size and self._is_quick(place.path, stamp)
         )

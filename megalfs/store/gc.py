@@ -54,12 +54,12 @@ class GcReport(Struct):
         """Removes one of our files and counts the freed bytes."""
         with suppress(FileNotFoundError):
             found = path.lstat()
+            if not self.is_dry:
+                path.unlink()
             if found.st_nlink > 1:
                 self.still_linked_bytes += found.st_blocks * 512
             else:
                 self.freed_bytes += found.st_blocks * 512
-            if not self.is_dry:
-                path.unlink()
 
 
 def collect(store: Store, *, is_dry: bool = False) -> GcReport:

@@ -99,7 +99,11 @@ def open_regular(path: Path | str, *, dir_fd: int | None = None) -> int:
         ChangedError: the path is no longer a regular file.
     """
     fd = os.open(path, READ_FLAGS, dir_fd=dir_fd)
-    mode = os.fstat(fd).st_mode
+    try:
+        mode = os.fstat(fd).st_mode
+    except OSError:
+        os.close(fd)
+        raise
     if not stat.S_ISREG(mode):
         os.close(fd)
         raise ChangedError(f"not a regular file any more: {str(path)!r} is a {kind_of(mode)}")

@@ -6,6 +6,7 @@ import os
 from contextlib import contextmanager
 from hashlib import sha256
 from http.client import IncompleteRead
+from itertools import count
 from pathlib import Path
 from random import Random
 
@@ -18,6 +19,7 @@ from megalfs.cli.main import main
 from megalfs.core.keep import Version
 from megalfs.errors import MegalfsError
 from megalfs.store.blobs import Store
+from megalfs.store.files import real_path
 from megalfs.store.gc import collect
 from megalfs.store.publishing import publish_link
 from megalfs.store.root import Root
@@ -31,14 +33,14 @@ CODES = pytest.mark.parametrize(
 
 
 @contextmanager
-def failing(directory, code, functions=READS):
-    """These functions of `os` fail for the files at or below a path. Yields the failed paths."""
-    failed = []
+def failing(directory, code, functions=READS, only=None):
+    """These functions of `os` fail for the files at or below a path, or `only` the nth call. Yields the failed paths."""
+    failed, calls = [], count()
 
     def wrap(real):
         def call(file, *args, **kwargs):
             path = os.path.realpath(f"/proc/self/fd/{file}") if isinstance(file, int) else os.fsdecode(file)
-            if path.startswith(str(directory)):
+            if path.startswith(str(directory)) and only in {None, next(calls)}:
                 failed.append(path)
                 raise OSError(code, os.strerror(code))
             return real(file, *args, **kwargs)
@@ -112,6 +114,38 @@ def test_gc_forgets_nothing_on_a_disk_that_fails(tmp_path, code):
         assert store.blobs() == before
 
 
+@pytest.mark.parametrize("call", [0, 1])
+def test_a_file_that_fails_once_it_is_open_is_closed_and_skipped(tmp_path, call):
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        for name in "ab":
+            (tmp_path / name).write_bytes(WEIGHTS)
+            publish_link(store, tmp_path / name)
+        with store.open(oid := store.oid_at(tmp_path / "a")) as opened:
+            first = opened.path
+        with failing(first, errno.EIO, ["fstat"], only=call), store.open(oid) as opened:
+            assert opened.path != first
+    assert first not in map(real_path, Path("/proc/self/fd").iterdir())
+
+
+def test_gc_skips_a_leftover_in_a_cache_that_fails(tmp_path, hub):
+    fill_cache(tmp_path / "hub", "acme/model", hub.add("acme/model", {"model.safetensors": WEIGHTS}))
+    assert command(tmp_path, hub, "pull", "hf://acme/model") == 0
+    blob = tmp_path / "hub/models--acme--model/blobs" / sha256(WEIGHTS).hexdigest()
+    (left := blob.with_name(f".{blob.name}.0123abcd.megalfs")).hardlink_to(blob)
+    with failing(left, errno.EIO, ["unlink"]) as failed:
+        assert command(tmp_path, hub, "gc") == 0
+    assert failed
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOENT])
+def test_a_symlink_that_fails_or_vanishes_stays_unresolved(tmp_path, code):
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "linked").symlink_to("disk")
+    (tmp_path / "disk/link").symlink_to("nowhere")
+    with failing(tmp_path / "disk", code, ["readlink"]):
+        assert real_path(tmp_path / "linked/link") == tmp_path / "disk/link"
+
+
 @CODES
 def test_a_clients_second_try_goes_to_the_hub(tmp_path, hub, code):
     fill_cache(tmp_path / "disk", "acme/model", hub.add("acme/model", {"model.safetensors": WEIGHTS}))
@@ -130,11 +164,12 @@ def test_a_clients_second_try_goes_to_the_hub(tmp_path, hub, code):
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ESTALE])
-def test_a_pull_downloads_a_file_whose_local_copy_fails(tmp_path, hub, code):
+@pytest.mark.parametrize(("functions", "only"), [(READS, None), (["copy_file_range"], 0)])
+def test_a_pull_outlasts_errors_of_a_local_copy(tmp_path, hub, code, functions, only):
     hub.add("acme/model", {"model.safetensors": WEIGHTS})
     (tmp_path / "copy").write_bytes(WEIGHTS)
     assert command(tmp_path, hub, "publish", tmp_path / "copy") == 0
-    with failing(tmp_path / "copy", code):
+    with failing(tmp_path / "copy", code, functions, only):
         assert command(tmp_path, hub, "pull", "hf://acme/model", "-o", tmp_path / "out") == 0
     assert (tmp_path / "out/model.safetensors").read_bytes() == WEIGHTS
 
@@ -165,6 +200,9 @@ def test_a_kept_version_on_a_failing_disk_is_not_lost_and_blocks_no_other(tmp_pa
         async with running(tmp_path / "root") as node:
             service = keeper(tmp_path / "cache")(node)
             service._notes.versions = [far := version(node, "far"), near := version(node, "near")]
+            with failing(far.directory, code, ("statvfs",)), pytest.MonkeyPatch.context() as patch:
+                patch.setattr(os, "access", lambda *_: False)  # only the kernel's cache still answers
+                assert not await service._has_lost_files(far)
             with failing(far.directory, code, ("stat", "lstat")):
                 assert not await service._has_lost_files(far)
                 with pytest.raises(MegalfsError, match="far"):

@@ -173,10 +173,16 @@ class FromDisk:
 
     def _link_from_disk(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
         """Links or copies the blob from another file of this disk; False if there is none."""
+        has_failed = False
         for _ in range(TRIES_MAX):
-            # The source may be replaced at any time, also by this pull if a new version renames files.
-            with suppress(NotFoundError, ChangedError):
+            try:
                 return self._link_once(job, group, stands=stands)
+            except (NotFoundError, ChangedError):
+                pass  # the source may be replaced at any time, also by this pull if a new version renames files
+            except StoreError:  # a soft NFS mount fails single calls
+                if has_failed:
+                    raise
+                has_failed = True
             wait_for(job.target)  # the source may have been skipped, and be on the same mount
         return False
 
@@ -294,7 +300,7 @@ class FromDisk:
             self.stop.go_on()
 
         for _ in range(TRIES_MAX):
-            if not found.exists():
+            if stamp_of(found) is None:
                 restore_name(found)
             before = stamp_of(found)
             if take_up_found(store, found, oid, progress=count, is_shared=True):
