@@ -34,7 +34,7 @@ CODES = pytest.mark.parametrize(
 
 @contextmanager
 def failing(directory, code, functions=READS, only=None):
-    """These functions of `os` fail for the files at or below a path, or `only` the nth call. Yields the failed paths."""
+    """These functions of `os` fail at or below a path, always or `only` in the nth call. Yields the failed paths."""
     failed, calls = [], count()
 
     def wrap(real):
