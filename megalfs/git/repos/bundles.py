@@ -8,6 +8,7 @@ travel as a bundle.
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -143,12 +144,27 @@ def objects_in(git_dir: Path, path: Path, tip: str) -> set[str]:
 
 
 def make_mirror(mirror: Path, names: ObjectFormat) -> None:
-    """Creates our bare copy with the owner's object format, unless it exists."""
+    """Creates our bare copy with the owner's object format, unless it exists.
+
+    git does not sync its small files, so a power cut can leave them empty. They are removed, and made again.
+    """
     check_git()
-    if not (mirror / "HEAD").is_file():
+    if not (mirror / "HEAD").is_file() or torn_files(mirror):
         mirror.mkdir(mode=0o700, parents=True, exist_ok=True)
         with only_writer(mirror) as fd:
+            for path in torn_files(mirror):
+                path.unlink()
             run_git(mirror, "init", "--quiet", "--bare", f"--object-format={names}", ".", holding=fd)
+
+
+def torn_files(mirror: Path) -> list[Path]:
+    """The refs and settings of a copy that are empty, or filled with zeros."""
+    refs = (Path(folder, name) for folder, _, names in os.walk(mirror / "refs") for name in names)
+    torn = []
+    for path in (mirror / "HEAD", mirror / "config", *refs):
+        with suppress(OSError):
+            torn += [] if path.suffix == ".lock" or path.read_bytes().strip(b"\0") else [path]
+    return torn
 
 
 def apply_bundles(mirror: Path, bundles: Sequence[Path], state: RepoState, *, is_asked: bool = False) -> None:

@@ -27,6 +27,7 @@ from megalfs.git.repos.bundles import kinds_of, make_bundle
 from megalfs.git.repos.push_log import read_pushes
 from megalfs.git.repos.shared import (
     SharedRefs,
+    damage_text,
     head_of,
     keep_head,
     not_copied,
@@ -87,7 +88,9 @@ def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
     last = known[0].state if known else None
     git_dir = Path(repo.path)
     now = int(time.time())  # noqa: TID251 - a record's dates are read on other machines
-    found = snapshot(git_dir)
+    found = snapshot(git_dir, last.refs if last else None)
+    for name in found.damaged:
+        log.warning("%s: %s", repo.name, damage_text(name, found.refs))
     place = place_to_clone(git_dir)
     if place == git_dir or head_of(place) != found.branch:
         keep_head(git_dir, found.branch)
@@ -192,21 +195,24 @@ def _bundle(
     store: Store, repos: Repos, repo: Repo, last: RepoState | None, found: SharedRefs, seq: int
 ) -> tuple[SharedRefs, tuple[BundleRef, ...]]:
     """Returns the refs and the bundles that a new copy needs for them. Makes a new bundle if necessary."""
-    git_dir = Path(repo.path)
+    git_dir, signed = Path(repo.path), last.refs if last else None
     for _ in range(SNAPSHOTS_MAX):
         check_persona(store.root, repos, repo, found.refs)
         bundles, basis = _still_shown(store, git_dir, last.bundles if last else (), found)
-        if len(bundles) >= BUNDLES_MAX or _is_heavy(bundles):
+        names = set(found.refs)
+        if found.damaged and last is not None and bundles == last.bundles and len(bundles) < 2 * BUNDLES_MAX:
+            names -= set(found.damaged)  # git cannot bundle them, and the last bundles have their commits
+        elif len(bundles) >= BUNDLES_MAX or _is_heavy(bundles):
             bundles, basis = (), []
         path = repos.bundle_path(f"{repo.id.digest.hex()}-{seq}")
         try:
-            has_new = bool(found.refs) and make_bundle(git_dir, path, sorted(found.refs), basis)
+            has_new = bool(names) and make_bundle(git_dir, path, sorted(names), basis)
         except StoreError:  # git fails if a ref was deleted meanwhile
-            if (after := snapshot(git_dir)) == found:
+            if (after := snapshot(git_dir, signed)) == found:
                 raise
             found = after
             continue
-        after = snapshot(git_dir)
+        after = snapshot(git_dir, signed)
         if after == found:
             if has_new:
                 blob = publish(store, path, is_signed=True)

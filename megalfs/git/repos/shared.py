@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,9 +16,9 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.refs import REFS_MAX, SHA1_BYTES, check_ref, fit_in_state, parse_commit
 from megalfs.core.repos.repo_state import check_description
 from megalfs.core.repos.repoid import RepoId, parse_repo_name
-from megalfs.errors import BusyError, NotFoundError, StoreError, UsageError
+from megalfs.errors import BusyError, NotAuthorisedError, NotFoundError, StoreError, UsageError
 from megalfs.git.gitcmd import check_git, run_git
-from megalfs.store.files import exists, write_atomic
+from megalfs.store.files import ABSENT, exists, mapped_error, write_atomic
 from megalfs.store.mounts import using, watched
 from megalfs.store.repos import Repo, Repos
 
@@ -34,6 +35,7 @@ class SharedRefs(Struct, frozen=True):
 
     refs: dict[str, str]
     branch: str
+    damaged: tuple[str, ...] = ()  # refs that keep their signed value
 
 
 def add_repository(
@@ -108,10 +110,49 @@ def find_repository(repos: Repos, text: str) -> Repo:
     return (own or found)[0]
 
 
-def snapshot(git_dir: Path) -> SharedRefs:
-    """The shared refs of a repository now."""
-    refs = shared_refs(git_dir)
-    return SharedRefs(refs, _branch(git_dir, refs))
+def snapshot(git_dir: Path, signed: Mapping[str, str] | None = None) -> SharedRefs:
+    """The shared refs of a repository now.
+
+    Args:
+        signed: the refs of the last state. git omits a ref whose file is damaged or unreadable, or lists its older
+            packed value. Copies would then lose commits, so such a ref keeps its signed value.
+    """
+    refs, damaged = shared_refs(git_dir), []
+    signed = signed or {}
+    new = {name.lower() for name in refs.keys() - signed.keys()}  # a file system may ignore case
+    for name, before in signed.items():
+        may_be_missed = refs.get(name) != before and name.lower() not in new
+        if may_be_missed and (now := _loose_ref(git_dir / name)) is not None:
+            refs[name] = now or before
+            damaged += [] if now else [name]
+    return SharedRefs(refs, _branch(git_dir, refs), tuple(damaged))
+
+
+def damage_text(name: str, signed: Mapping[str, str]) -> str:
+    """Tells the owner of a damaged ref, and of the value that restores it."""
+    return f"the file of {name} is damaged or unreadable; copies keep its last value, {signed[name]}"
+
+
+def _loose_ref(path: Path) -> str | None:
+    """The object in a ref's own file. Empty if that is damaged or closed to this user; None if absent or symbolic.
+
+    Raises:
+        StoreError: the disk fails.
+    """
+    try:
+        text = _text_of(path)
+        return None if text is None or text.startswith("ref:") else parse_commit(text.strip().lower())
+    except (NotAuthorisedError, UsageError):
+        return ""
+
+
+def _text_of(path: Path) -> str | None:
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError as error:
+        if error.errno in ABSENT | {errno.EISDIR, errno.ENAMETOOLONG}:
+            return None
+        raise mapped_error(error, f"cannot read the ref {path.name!r}") from error
 
 
 def shared_refs(git_dir: Path) -> dict[str, str]:
@@ -211,7 +252,12 @@ def has_updates(repos: Repos, repo: Repo) -> bool:
     """
     if not repo.is_external:
         check_present(repo)
-        return shared_refs(Path(repo.path)) != repos.refs(repo.id)
+        signed = repos.refs(repo.id)
+        if shared_refs(Path(repo.path)) == signed:
+            return False
+        if damaged := snapshot(Path(repo.path), signed).damaged:
+            raise StoreError(damage_text(damaged[0], signed))
+        return True
     states = repos.states.newest(repo.id)
     return bool(states) and any(clone.seq < states[0].state.seq for clone in repos.clones(repo.id))
 
@@ -248,6 +294,8 @@ def head_of(git_dir: Path) -> str:
     """The branch that HEAD is on."""
     with suppress(StoreError, UnicodeDecodeError):  # HEAD is detached, or on a branch that is not shared
         return run_git(git_dir, "symbolic-ref", "HEAD").decode().removesuffix("\n")
+    with suppress(UsageError):  # git also fails if the branch is damaged
+        return check_ref((_text_of(git_dir / "HEAD") or "").removeprefix("ref: ").removesuffix("\n"))
     return DEFAULT_BRANCH
 
 

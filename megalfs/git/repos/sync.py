@@ -34,7 +34,7 @@ from megalfs.errors import (
 from megalfs.formats.hostport import HostPort
 from megalfs.git.repos.bundle_access import delete_past_bundles, restrict_bundles
 from megalfs.git.repos.bundle_sources import BundleSources
-from megalfs.git.repos.bundles import apply_bundles, make_mirror
+from megalfs.git.repos.bundles import apply_bundles, make_mirror, torn_files
 from megalfs.git.repos.bundles_again import applied_bundles
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.shared import check_present, refs_stamp
@@ -431,6 +431,8 @@ class RepoSync:
     def _copy(self, row: Repo) -> dict[str, str] | None:
         """The refs that our copy is at; None when there is none. Blocks."""
         is_here = bool(row.path) and (Path(row.path) / "HEAD").is_file()
+        if is_here and row.id not in self._copied and torn_files(Path(row.path)):  # after a power cut
+            return None
         return self._repos.refs(row.id) if is_here else None
 
     async def _fetch_and_apply(self, row: Repo, state: RepoState, *, is_asked: bool) -> None:

@@ -1,0 +1,106 @@
+"""git omits refs that a power cut has emptied, or that a disk fails to read. Copies must keep their commits."""
+
+import errno
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from helpers_p2p import P2pNode
+from processes import wait_until
+
+from megalfs.core.node_key import NodeKey
+from megalfs.errors import StoreError
+from megalfs.git.repos import shared
+from megalfs.git.repos.bundles import apply_bundles, make_mirror
+from megalfs.git.repos.owner import publish_repository
+from megalfs.git.repos.shared import add_repository, has_updates, shared_refs
+from megalfs.store.blobs import Store
+from megalfs.store.repos import Repos
+from megalfs.store.root import Root
+
+TRUNK = "refs/heads/trunk"
+TORN = pytest.mark.parametrize("torn", [b"", bytes(41)], ids=["empty", "zeros"])
+
+
+@pytest.fixture
+def ann(tmp_path):
+    """Has signed a repository. Its default branch `trunk` has an older packed value, and `main` is checked out."""
+    user = P2pNode(tmp_path)
+    work, root = user.repository(commits=1), Root.open(user.megalfs.root, create=False)
+    user.git("checkout", "-b", "trunk", cwd=work)
+    user.git("pack-refs", "--all", cwd=work)
+    tip = user.commit(work, "new", "text")
+
+    def sign():
+        publish_repository(store, repos, repo)
+        return repos.states.newest(repo.id)[0].state
+
+    def copy(state):
+        make_mirror(mirror := tmp_path / "copy", "sha1")
+        apply_bundles(mirror, [store.find(each.oid).places[0].path for each in state.bundles], state)
+        return mirror
+
+    with Store(root) as store, closing(Repos(root)) as repos:
+        repo = add_repository(repos, NodeKey.parse(user.key), work)
+        user.git("checkout", "main", cwd=work)
+        yield SimpleNamespace(
+            user=user, work=work, tip=tip, repos=repos, repo=repo, sign=sign, copy=copy, first=sign()
+        )
+
+
+@TORN
+def test_a_damaged_ref_keeps_its_value_and_blocks_no_other_change(ann, caplog, torn):
+    (ann.work / ".git" / TRUNK).write_bytes(torn)
+    assert ann.sign() == ann.first
+    assert ann.tip in caplog.text
+    with pytest.raises(StoreError, match=ann.tip):
+        has_updates(ann.repos, ann.repo)
+    commit = ann.user.commit(ann.work, "more", "text")
+    ann.repos.access.set_readers(ann.repo.id, {ann.repo.creator})
+    state = ann.sign()
+    assert (state.branch, state.readers) == (TRUNK, (ann.repo.creator,))
+    assert shared_refs(ann.copy(state)) == ann.first.refs | {"refs/heads/main": commit}
+
+
+def test_no_state_is_signed_if_a_damaged_ref_needs_a_new_bundle(ann):
+    (ann.work / ".git" / TRUNK).write_bytes(b"")
+    ann.user.git("tag", "-d", "v1", cwd=ann.work)
+    with pytest.raises(StoreError):
+        ann.sign()
+    (ann.work / ".git" / TRUNK).write_text(f"{ann.tip}\n")
+    assert set(shared_refs(ann.copy(ann.sign()))) == {TRUNK, "refs/heads/main"}
+
+
+def test_a_ref_that_git_fails_to_list_does_not_move_back(ann, monkeypatch):
+    packed = ann.first.refs | {TRUNK: ann.first.refs["refs/heads/main"]}
+    monkeypatch.setattr(shared, "shared_refs", lambda _: dict(packed))
+    assert ann.sign() == ann.first
+
+    def fail(_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(Path, "read_bytes", fail)
+    with pytest.raises(StoreError, match="trunk"):
+        ann.sign()
+
+
+@TORN
+@pytest.mark.parametrize("name", ["HEAD", "config", TRUNK])
+def test_a_torn_copy_takes_the_next_state(ann, name, torn):
+    (ann.copy(ann.first) / name).write_bytes(torn)
+    ann.user.commit(ann.work, "more", "text")
+    assert shared_refs(ann.copy(state := ann.sign())) == state.refs
+
+
+@pytest.mark.parametrize("names", ["sha1", "sha256"])
+def test_a_node_repairs_its_copy_while_the_owner_is_away(tmp_path, names):
+    with closing(P2pNode(tmp_path / "ann")) as ann, closing(P2pNode(tmp_path / "eve")) as eve:
+        ann.share(work := ann.repository(names=names))
+        copy = Path(eve.start("--bootstrap-node", ann.start().bootstrap).until("tiny", here=True)["path"])
+        eve.stop()
+        ann.stop()
+        for name in ("HEAD", "config", "refs/heads/main"):
+            (copy / name).write_bytes(b"")
+        eve.start()
+        wait_until(lambda: f"{ann.head(work)}\tHEAD" in eve.git("ls-remote", copy, ok=False).out, "repaired")
