@@ -16,6 +16,12 @@ from megalfs import core
 from megalfs.cli.main import GC_THRESHOLD
 
 pytest_plugins = ["temporary"]
+LONGEST = {
+    "test_transcripts.py",
+    "test_install.py",
+    "test_forge.py",
+    "test_power_cuts.py",
+}  # they start first
 
 # Property-based tests draw the same examples in every run, and a busy machine does not fail them.
 settings.register_profile(
@@ -49,9 +55,7 @@ def pytest_collection() -> Iterator[None]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Files that wait for processes start first. Pure tests come last, and keep the cores busy until the end."""
     pure = [Path(__file__).parent / name for name in ("core", "ext", "formats")]
-    items.sort(
-        key=lambda item: (item.path.name != "test_transcripts.py", any(map(item.path.is_relative_to, pure)))
-    )
+    items.sort(key=lambda item: (item.path.name not in LONGEST, any(map(item.path.is_relative_to, pure))))
 
 
 @pytest.fixture(autouse=True)
