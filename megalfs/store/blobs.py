@@ -27,7 +27,7 @@ from megalfs.core.signing import SIGNATURES_MAX, format_signatures, parse_signat
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.batches import FILES_MAX
-from megalfs.store.files import exists, map_os_errors, one_spelling, pread_into, real_path
+from megalfs.store.files import exists, map_os_errors, one_spelling, pread_into, real_path, sync_noted
 from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
 from megalfs.store.mounts import hangs, watched
 from megalfs.store.nfs import is_on_nfs, refreshed
@@ -123,7 +123,8 @@ class Store:
         """A cache for `bases.similar`: the tensors of each examined blob, 8 bytes per tensor."""
 
     def close(self) -> None:
-        """Closes the index."""
+        """Closes the index. All changes then survive a power cut."""
+        sync_noted()
         self.index.close()
 
     def __enter__(self) -> Self:
@@ -495,6 +496,7 @@ class Store:
 
     def _on_changed(self, oid: Oid, is_logged: bool) -> None:
         """Writes a blob's place record. An existing record is always updated: it overrides the record log."""
+        sync_noted()
         if is_logged and oid not in self._needs_sidecar and not self.sidecars.has_blob(oid):
             return
         self._needs_sidecar.discard(oid)
@@ -823,7 +825,7 @@ class Store:
 
     def repair(self) -> int:
         """Throws the index away and builds it from the sidecars; returns how many blobs it has."""
-        with suppress(MegalfsError), self._changing():
+        with suppress(MegalfsError, OSError), self._changing(*self.sidecars.emptied()):
             self.index.complete_log()
         self.index.rebuild()
         return self.count()

@@ -64,6 +64,7 @@ ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})  # after other er
 # How a file system refuses links or modes if it has none. rclone reports EIO.
 UNSUPPORTED = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EIO})
 _NO_LINK = UNSUPPORTED | {errno.EMLINK, errno.EXDEV, errno.EINVAL}
+SYNCED_SINGLY_MAX = 64  # syncing the whole file system also waits for other programs' files
 _LOCK_TRIES, _LOCK_PAUSE_S = 500, 0.002
 
 
@@ -416,6 +417,38 @@ def sync(fd: int, *, is_directory: bool = False) -> None:
             raise
 
 
+def has_bytes(path: Path) -> bool:
+    """Whether a file exists and is not empty. A power cut can empty a file that was not synced."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+        return path.stat().st_size > 0
+    return False
+
+
+def sync_files(paths: Sequence[Path]) -> None:
+    """Waits until the bytes of some files on one disk are written. Skips those that are gone."""
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            if len(paths) > SYNCED_SINGLY_MAX and call_libc("syncfs", file.fileno()) == 0:
+                return
+            sync(file.fileno())
+
+
+_unsynced: set[Path] = set()
+
+
+def sync_later(path: Path) -> None:
+    """Notes a file of the root that must reach the disk before the next commit of the index."""
+    _unsynced.add(path)
+
+
+def sync_noted() -> None:
+    """Syncs the files of `sync_later`. Errors are ignored, since a full or failing disk must not stop `rm`."""
+    if _unsynced:
+        _unsynced.difference_update(paths := list(_unsynced))
+        with contextlib.suppress(OSError):
+            sync_files(paths)
+
+
 def drop_cached(fd: int) -> None:
     """Makes later reads of a file come from the disk. Call it after a failed sync.
 
@@ -448,13 +481,13 @@ def fsync_dir(path: Path) -> None:
         os.close(fd)
 
 
-def write_json(path: Path, document: dict[str, Json]) -> None:
+def write_json(path: Path, document: dict[str, Json], *, durable: bool = False) -> None:
     """Writes a small JSON sidecar atomically. Non-UTF-8 names survive as escaped lone surrogates.
 
     The JSON is not indented. Indenting selects the slow pure Python encoder, which accounted for 10 % of the time per
     small file.
     """
-    write_atomic(path, (json.dumps(document) + "\n").encode("ascii"))
+    write_atomic(path, (json.dumps(document) + "\n").encode("ascii"), durable=durable)
 
 
 def read_json(path: Path) -> dict[str, Json] | None:

@@ -31,7 +31,7 @@ from megalfs.core.pathrules import path_fault
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import is_temporary
-from megalfs.store.files import UNSUPPORTED, map_os_errors, nonce, real_path, write_atomic
+from megalfs.store.files import UNSUPPORTED, has_bytes, map_os_errors, nonce, real_path, write_atomic
 from megalfs.store.stamp import Stamp
 from megalfs.store.target import make_parent
 
@@ -218,7 +218,7 @@ class HfCache(Struct, frozen=True):
         path = make_parent(self._make(repo, "refs"), revision)
         with map_os_errors(f"cannot write {str(path)!r}"):
             # The umask decides, as for clients. Old ones write into the ref, also in a cache that a group shares.
-            write_atomic(path, commit.encode(), mode=0o666)
+            write_atomic(path, commit.encode(), mode=0o666, durable=True)
 
     def files(self, repo: HfRepo, commit: str) -> list[HfFile] | None:
         """The stored list of a commit; None if there is none."""
@@ -245,7 +245,7 @@ class HfCache(Struct, frozen=True):
 
     def set_files(self, repo: HfRepo, commit: str, files: Sequence[HfFile]) -> None:
         """Stores the file list of a commit, so that offline clients know whether a file is missing."""
-        if is_provisional(files) or self._tree(repo, commit).exists():
+        if is_provisional(files) or has_bytes(self._tree(repo, commit)):
             return
         noted = {
             file.path: _TreeFile(file.size, file.git_id, xet_hash=file.xet_hash or None)
@@ -255,7 +255,8 @@ class HfCache(Struct, frozen=True):
         }
         path = make_parent(self._make(repo, "trees"), f"{commit}.json")
         with map_os_errors(f"cannot write {str(path)!r}"):
-            write_atomic(path, msgspec.json.format(msgspec.json.encode(_Tree(noted)), indent=1), mode=0o644)
+            content = msgspec.json.format(msgspec.json.encode(_Tree(noted)), indent=1)
+            write_atomic(path, content, mode=0o644, durable=True)
 
     def _tree(self, repo: HfRepo, commit: str) -> Path:
         return self.directory / repo.folder / "trees" / f"{commit}.json"

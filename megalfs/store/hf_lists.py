@@ -37,7 +37,7 @@ def record_list(root: Path, directory: Path, repo: HfRepo, revision: str, commit
     with suppress(OSError, MegalfsError):
         try:
             path.parent.mkdir(mode=0o700, exist_ok=True)
-            write_atomic(path, msgspec.msgpack.encode(_Record(bytes(directory), commit)))
+            write_atomic(path, msgspec.msgpack.encode(_Record(bytes(directory), commit)), durable=True)
         except OSError:
             path.unlink()  # on a full disk, no list is better than an old one
 

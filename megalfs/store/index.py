@@ -32,7 +32,7 @@ from msgspec import Struct
 from megalfs.errors import BusyError, MegalfsError, SpaceError, StoreError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.database import Connection, ask_for_locks
-from megalfs.store.files import map_os_errors, nonce, unlock
+from megalfs.store.files import map_os_errors, nonce, sync_files, unlock
 from megalfs.store.record_log import RecordLog
 from megalfs.store.small_tables import NewRecords, add_small_tables, put_files, select_in, take_records
 from megalfs.store.stamp import Stamp
@@ -179,6 +179,13 @@ class Index:
             if self._connection is not None:
                 self._connection.close()
                 self._connection = None
+                self.sync()
+
+    def sync(self) -> None:
+        """Makes the last commit survive a power cut. SQLite has emptied the journal, but has not synced that."""
+        if self._writes:
+            with suppress(OSError):
+                sync_files([Path(f"{os.path.realpath(self._path)}-journal")])
 
     def version(self) -> tuple[int, int, int]:
         """A value that changes when this or any other process changes the index."""

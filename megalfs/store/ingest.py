@@ -110,8 +110,8 @@ def publish_bytes(
     if store.at(path) is None:
         with map_os_errors("cannot store a small blob"):
             # Another process may store the same blob. Replacing its file would invalidate the stamp it recorded.
-            if not write_new(path, content, durable=False) and path.read_bytes() != content:
-                write_atomic(path, content)
+            if not write_new(path, content) and path.read_bytes() != content:
+                write_atomic(path, content, durable=True)
     return publish(store, path, is_signed=is_signed, coming=coming)
 
 

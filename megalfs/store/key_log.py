@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
+from megalfs.store.files import sync_later
 from megalfs.store.stamp import Stamp
 
 LOGS_MAX = 16  # in memory
@@ -51,6 +52,7 @@ class KeyLog:
             fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
             with os.fdopen(fd, "ab") as file:
                 file.write(entry)
+            sync_later(self._path)
 
     def _read_news(self) -> None:
         start, last = self._last

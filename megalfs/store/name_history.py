@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from megalfs.core.names import SignedName
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import MegalfsError
-from megalfs.store.files import map_os_errors, write_atomic
+from megalfs.store.files import map_os_errors, sync_later, write_atomic
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -40,7 +40,8 @@ def remember_name(root: Root, signed: SignedName) -> None:
             size = file.tell()
         if size > HISTORY_BYTES_MAX:
             lines = path.read_bytes().splitlines(keepends=True)
-            write_atomic(path, b"".join(lines[len(lines) // 2 :]))
+            write_atomic(path, b"".join(lines[len(lines) // 2 :]), durable=True)
+    sync_later(path)
 
 
 def read_history(root: Root, name: str) -> list[SignedName]:

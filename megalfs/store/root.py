@@ -505,7 +505,7 @@ def _take_over(path: Path, maker: str, machine: str) -> str:
         return maker
     marker, beside = path / "root.json", path / f".root.json.{nonce()}.tmp"
     made = marker.stat()
-    write_json(beside, {"version": ROOT_VERSION, "machine": maker, "now": machine})
+    write_json(beside, {"version": ROOT_VERSION, "machine": maker, "now": machine}, durable=True)
     with suppress(OSError):  # the other hosts find their indexes by this time
         os.utime(beside, ns=(made.st_atime_ns, made.st_mtime_ns))
     beside.replace(marker)

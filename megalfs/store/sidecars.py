@@ -20,7 +20,16 @@ from typing import TYPE_CHECKING
 from megalfs.core.signing import SIGNATURES_MAX, ManifestSignature, format_signatures, parse_signatures
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
-from megalfs.store.files import Json, fsync_dir, map_os_errors, read_json, write_atomic, write_json
+from megalfs.store.files import (
+    Json,
+    fsync_dir,
+    has_bytes,
+    map_os_errors,
+    read_json,
+    sync_later,
+    write_atomic,
+    write_json,
+)
 from megalfs.store.index import Blob, Index, KnownManifest, Place
 from megalfs.store.stamp import Stamp
 
@@ -46,9 +55,10 @@ class Sidecars:
         """Keeps an encoded manifest under its id."""
         path = self._manifest_path(manifest_id, oid)
         with map_os_errors("cannot store the manifest"):
-            if not path.exists():
+            if not self.has_manifest(manifest_id, oid):
                 path.parent.mkdir(mode=0o700, exist_ok=True)
                 write_atomic(path, encoded)
+                sync_later(path)
 
     def read_manifest(self, manifest_id: ManifestId, oid: Oid) -> bytes:
         """The encoded manifest.
@@ -128,11 +138,12 @@ class Sidecars:
         if merged != known:
             text = format_signatures(list(merged.values())[:SIGNATURES_MAX]) + "\n"
             with map_os_errors("cannot store a signature"):
-                write_atomic(self._signature_path(manifest_id, oid), text.encode("ascii"))
+                write_atomic(path := self._signature_path(manifest_id, oid), text.encode("ascii"))
+            sync_later(path)
 
     def has_manifest(self, manifest_id: ManifestId, oid: Oid) -> bool:
         """Whether the file of a manifest is there."""
-        return self._manifest_path(manifest_id, oid).exists()
+        return has_bytes(self._manifest_path(manifest_id, oid))
 
     def _signature_path(self, manifest_id: ManifestId, oid: Oid) -> Path:
         return self._manifest_path(manifest_id, oid).with_suffix(".sig")
@@ -165,6 +176,11 @@ class Sidecars:
     def has_blob(self, oid: Oid) -> bool:
         """Whether a blob has a place record."""
         return os.access(f"{self._places}/{oid}.json", os.F_OK)
+
+    def emptied(self) -> list[Oid]:
+        """The blobs whose place records a power cut has emptied."""
+        paths = self._root.places.glob("*.json")
+        return [Oid.parse(path.stem) for path in paths if _HEX.match(path.stem) and not has_bytes(path)]
 
     def drop_blob(self, oid: Oid) -> None:
         """Removes the record of a blob."""

@@ -20,7 +20,7 @@ from megalfs.errors import MegalfsError, PolicyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.claim import is_own_file, is_temporary, remove_overtaken
-from megalfs.store.files import is_network_file_system, map_os_errors, read_json, real_path, write_json
+from megalfs.store.files import Json, is_network_file_system, map_os_errors, read_json, real_path, write_json
 from megalfs.store.hf_found import is_of_client
 from megalfs.store.link_file import is_own_link
 from megalfs.store.moves import follow_move
@@ -179,7 +179,8 @@ class TreeDirectory:
 
     def _write(self, oids: Iterable[Oid]) -> None:
         self._note.parent.mkdir(mode=0o700, exist_ok=True)
-        write_json(self._note, {"path": str(self.path), "name": self._name, "trees": list(map(str, oids))})
+        trees: list[Json] = list(map(str, oids))
+        write_json(self._note, {"path": str(self.path), "name": self._name, "trees": trees}, durable=True)
 
     def _extra(self) -> Iterator[str]:
         """Files below the directory that this tree does not name, including partials."""

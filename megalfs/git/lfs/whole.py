@@ -28,7 +28,7 @@ from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.git.lfs.client import OBJECTS_PER_REQUEST
 from megalfs.git.lfs.origins import OverdueServers
 from megalfs.net.tasks import Tasks, wait_at_most
-from megalfs.store.files import call_libc, sync_or_remove, write_all
+from megalfs.store.files import SYNCED_SINGLY_MAX, call_libc, sync_or_remove, write_all
 from megalfs.store.ingest import publish, publish_many
 from megalfs.store.stamp import ChangedError
 
@@ -46,7 +46,6 @@ log = logging.getLogger(__name__)
 WHOLE_BYTES_MAX = 8 << 20
 REQUESTS_AT_ONCE = 8  # as many as git-lfs makes
 SERIES_MIN = 32  # fewer objects are not worth new connections
-SYNCED_SINGLY_MAX = 64  # syncing the whole file system also waits for the work tree that git is writing
 HASH_TRIES_MAX = 4  # the hand-over links, chmods and renames a file, and each step spoils a running hash
 RECORD_AFTER_S = 2.0  # or when git has written the work tree
 CHECKOUT_BYTES_PER_S = 100e6  # a slow machine writes its work tree this fast

@@ -660,7 +660,8 @@ class HubGateway:
         cache, repo, commit, file = self._cache, wanted.repo, wanted.commit.id, wanted.file
         with suppress(MegalfsError, OSError):
             if cache.find(repo, commit, file) is None and not cache.has_bytes(repo, file):
-                write_atomic(cache.make_blob(repo, file), content, mode=0o644)
+                durable = self._node.settings.durable and not wanted.is_of_many
+                write_atomic(cache.make_blob(repo, file), content, mode=0o644, durable=durable)
                 show_new(self._node.store, cache, wanted)
         return content
 

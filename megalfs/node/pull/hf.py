@@ -536,6 +536,7 @@ class HfPull:
             may_replace=lambda: (
                 is_replaceable() or self._options.force or self._node.store.may_replace(target)
             ),
+            durable=self._node.settings.durable,
         )
         if self._directory is not None and self._may_give_out:
             self._others.note_small(repo, file.etag, job.wanted.oid)

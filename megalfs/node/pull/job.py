@@ -214,6 +214,7 @@ def small_job(
     is_right: Callable[[bytes], bool],
     *,
     may_replace: Callable[[], bool],
+    durable: bool = True,
 ) -> Job:
     """Writes a small file immediately, unless the target already has the right content. Blocks.
 
@@ -239,8 +240,8 @@ def small_job(
             raise in_the_way(target)
         with map_os_errors(f"cannot write {str(target)!r}"):
             if stands:
-                write_atomic(target, content, mode=0o644)
-            elif not write_new(target, content, mode=0o644, durable=False):
+                write_atomic(target, content, mode=0o644, durable=durable)
+            elif not write_new(target, content, mode=0o644, durable=durable):
                 raise in_the_way(target)
         return content, tally
 
