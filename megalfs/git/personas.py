@@ -258,7 +258,7 @@ def create_persona(home: Path, name: str, server: HostPort | None) -> Persona:
     with map_os_errors(f"cannot write {str(persona.path)!r}"):
         persona.path.parent.mkdir(mode=0o700, exist_ok=True)
         key = Root.open(persona.path, create=True).load_or_create_key().public
-        write_atomic(persona.path / socks.USER_FILE, f"{user}\n".encode())
+        write_atomic(persona.path / socks.USER_FILE, f"{user}\n".encode(), durable=True)
         settings = {ROOT_KEY: str(persona.path)}
         for role in ("user", "author", "committer"):
             settings |= {f"{role}.name": name, f"{role}.email": f"{name}@persona.invalid"}

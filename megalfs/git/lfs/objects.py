@@ -17,7 +17,7 @@ from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.setup import git
 from megalfs.git.lfs_settings import storage_at
-from megalfs.store.files import map_os_errors, real_path
+from megalfs.store.files import map_os_errors, real_path, sync_files
 from megalfs.store.index import Place
 from megalfs.store.ingest import Published, publish, publish_many
 from megalfs.store.key_log import key_log
@@ -109,6 +109,7 @@ class Objects:
                     to_work_tree=True,
                     replace=True,
                     stamp=opened.stamp,
+                    durable=True,
                     root=self._store.root,
                 )
                 opened.check()
@@ -166,6 +167,7 @@ class Objects:
             try:
                 if path.parent == self.directory:  # an upload
                     with map_os_errors(f"cannot keep {oid}"):
+                        sync_files([path])  # the client may delete its own copy after our answer
                         path.replace(own)
                 else:
                     link_file(path, own, mode="auto", to_work_tree=False, replace=True)
@@ -181,6 +183,8 @@ class Objects:
                 errors[oid] = IntegrityError(
                     f"{str(files[oid])!r} has the wrong SHA-256 {published.oid}", hint="git lfs fsck"
                 )
+        if fresh:
+            self._store.index.sync()
         return errors
 
     def _publish(

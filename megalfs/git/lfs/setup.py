@@ -223,7 +223,7 @@ def settle_clone(config: Path, url: str, root: Path) -> None:
     if not included.is_file():
         with map_os_errors(f"cannot write {str(included)!r}"):
             included.parent.mkdir(parents=True, exist_ok=True)
-            write_atomic(included, text.encode())
+            write_atomic(included, text.encode(), durable=True)
     with map_os_errors(f"cannot read {str(config)!r}"):
         may_include = CLONES.encode() in config.read_bytes()  # a new clone needs no call of git
     if may_include and _value(config.parent, "--file", str(config), "--get", "include.path", _INCLUDED):
@@ -250,7 +250,7 @@ def watch_locks(git_dir: Path) -> None:
         if own.endswith('git lfs pre-push "$@"') and len(own) < HOOK_BYTES_READ:
             extended = own.ljust(HOOK_BYTES_READ) + _HOOK
         if extended != text and not hook.is_symlink():  # a team's hook may be a file of the work tree
-            write_atomic(hook, extended.encode(), mode=hook.stat().st_mode & 0o777)
+            write_atomic(hook, extended.encode(), mode=hook.stat().st_mode & 0o777, durable=True)
 
 
 def _put_first(config: Path, text: str) -> None:

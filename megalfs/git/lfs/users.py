@@ -81,7 +81,7 @@ class Users:
     def _write(self, users: dict[str, str]) -> None:
         with map_os_errors(f"cannot write {str(self._path)!r}"):
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
-            write_atomic(self._path, json.dumps(users, indent=1).encode())
+            write_atomic(self._path, json.dumps(users, indent=1).encode(), durable=True)
 
 
 def _users_path(root: Root) -> Path:

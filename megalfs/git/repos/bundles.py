@@ -22,7 +22,7 @@ from megalfs.errors import IntegrityError, StoreError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.git.gitcmd import OLD_HISTORY, Setting, check_git, only_writer, run_git
 from megalfs.git.repos.bundles_again import has_header, keep_header, read_header
-from megalfs.store.files import map_os_errors
+from megalfs.store.files import map_os_errors, sync_files
 
 if TYPE_CHECKING:
     from megalfs.store.repos import Repos
@@ -57,6 +57,8 @@ def make_bundle(git_dir: Path, path: Path, refs: Iterable[str], basis: Iterable[
         if _EMPTY in str(error):
             return False
         raise
+    with map_os_errors("cannot store a bundle"):
+        sync_files([path])  # a signed state or a patch will name it
     return True
 
 

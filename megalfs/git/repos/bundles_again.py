@@ -50,7 +50,7 @@ def keep_header(mirror: Path, bundle: BundleRef, header: bytes) -> None:
     """Saves the header of an applied bundle for `remake_bundle`."""
     with map_os_errors("cannot store a bundle"):
         (mirror / _HEADERS).mkdir(exist_ok=True)
-        write_atomic(mirror / _HEADERS / str(bundle.oid), header)
+        write_atomic(mirror / _HEADERS / str(bundle.oid), header, durable=True)
 
 
 def remake_bundle(mirror: Path, bundle: BundleRef, root: str, path: Path) -> None:

@@ -101,7 +101,7 @@ class Mirrors:
                     f"--upload-pack={_UPLOAD_PACK}", clone, holding=fd,
                     stdin=_lines(*(f"+{oid}:{ref}" for ref, oid in refs.items() if oid in present)),
                 )  # fmt: skip
-                write_atomic(path / _URL_FILE, f"{url}\n{ca_file}".encode(errors="replace"))
+                write_atomic(path / _URL_FILE, f"{url}\n{ca_file}".encode(errors="replace"), durable=True)
 
     def touch(self, url: ServerUrl) -> None:
         """Records a fetch that brought nothing new."""

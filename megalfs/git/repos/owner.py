@@ -36,7 +36,7 @@ from megalfs.git.repos.shared import (
     shared_refs,
     snapshot,
 )
-from megalfs.store.files import exists
+from megalfs.store.files import has_bytes
 from megalfs.store.ingest import publish
 from megalfs.store.repos import Repo, Repos
 
@@ -188,7 +188,7 @@ def _is_current(
 
 def _has_file(store: Store, bundle: BundleRef) -> bool:
     """Whether a bundle's file exists. A touched file counts, since the node will hash it again."""
-    return any(exists(place.path) for place in store.index.places(bundle.oid))
+    return any(has_bytes(place.path) for place in store.index.places(bundle.oid))
 
 
 def _bundle(

@@ -265,6 +265,7 @@ class GitServing:
         write_atomic(signers, "".join(lines).encode())
         return [
             ("core.hooksPath", str(self._hooks)),
+            ("core.fsync", "committed"),  # an accepted push survives a power cut; since git 2.36
             ("receive.fsckObjects", "true"),
             ("receive.autogc", "false"),
             ("receive.maxInputSize", str(PUSH_BYTES_MAX)),

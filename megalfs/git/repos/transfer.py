@@ -47,7 +47,7 @@ from megalfs.git.repos.bundle_access import may_use, named_bundles
 from megalfs.git.repos.bundles_again import remake_bundle
 from megalfs.net.p2p.stream import FRAME_BYTES_MAX, Stream
 from megalfs.node.threads import for_asker
-from megalfs.store.files import map_os_errors, write_all
+from megalfs.store.files import map_os_errors, sync_files, write_all
 from megalfs.store.stamp import ChangedError
 
 if TYPE_CHECKING:
@@ -98,6 +98,7 @@ class BundlePartial:
     def finish(self) -> None:
         """Renames the complete, verified file to its final path."""
         with map_os_errors("cannot store a bundle"):
+            sync_files([self._path])
             self._path.rename(self._target)
 
     def discard(self) -> None:
@@ -202,7 +203,7 @@ class BundleTransfer:
             return False
         except TimeoutError as error:
             raise TemporaryError(f"{stream.peer.peer_id} timed out") from error
-        partial.finish()
+        await asyncio.to_thread(partial.finish)
         return True
 
     async def offer_bundles(self, peer: NodeKey, repo: RepoId, held: set[Oid]) -> None:
