@@ -102,6 +102,7 @@ LLAMA_CPP = {build: conda("llama-embedding", f"llama.cpp={build}=cpu*") for buil
 FUSE = debian("fuse3", "fusermount3")
 EXFAT = debian("exfat-fuse", "mount.exfat-fuse")
 MKFS_EXFAT = debian("exfatprogs", "mkfs.exfat")
+MKFS = {"ext4": debian("e2fsprogs", "mkfs.ext4"), "xfs": debian("xfsprogs", "mkfs.xfs")}
 BINDFS = debian("bindfs", "bindfs")
 RCLONE = conda("rclone", "rclone=1.73")
 WGET = debian("wget", "wget")
