@@ -18,7 +18,15 @@ from megalfs.core.repos.repo_state import check_description
 from megalfs.core.repos.repoid import RepoId, parse_repo_name
 from megalfs.errors import BusyError, NotAuthorisedError, NotFoundError, StoreError, UsageError
 from megalfs.git.gitcmd import check_git, run_git
-from megalfs.store.files import ABSENT, exists, has_bytes, mapped_error, sync_files, write_atomic
+from megalfs.store.files import (
+    ABSENT,
+    exists,
+    has_bytes,
+    map_os_errors,
+    mapped_error,
+    sync_files,
+    write_atomic,
+)
 from megalfs.store.mounts import using, watched
 from megalfs.store.repos import Repo, Repos
 
@@ -265,7 +273,8 @@ def has_updates(repos: Repos, repo: Repo) -> bool:
 def place_to_clone(git_dir: Path) -> Path:
     """The git directory to serve. It has its own HEAD, since a work tree's HEAD follows the owner's checkouts."""
     place = git_dir / _SHARED_HEAD
-    return place if has_bytes(place / "HEAD") and has_bytes(place / "commondir") else git_dir
+    with map_os_errors("cannot read the shared HEAD"):
+        return place if has_bytes(place / "HEAD") and has_bytes(place / "commondir") else git_dir
 
 
 def keep_head(git_dir: Path, branch: str) -> None:

@@ -23,6 +23,10 @@ TRUNK = "refs/heads/trunk"
 TORN = pytest.mark.parametrize("torn", [b"", bytes(41)], ids=["empty", "zeros"])
 
 
+def fail(_):
+    raise OSError(errno.EIO, "Input/output error")
+
+
 @pytest.fixture
 def ann(tmp_path):
     """Has signed a repository. Its default branch `trunk` has an older packed value, and `main` is checked out."""
@@ -76,13 +80,21 @@ def test_a_ref_that_git_fails_to_list_does_not_move_back(ann, monkeypatch):
     packed = ann.first.refs | {TRUNK: ann.first.refs["refs/heads/main"]}
     monkeypatch.setattr(shared, "shared_refs", lambda _: dict(packed))
     assert ann.sign() == ann.first
-
-    def fail(_):
-        raise OSError(errno.EIO, "Input/output error")
-
     monkeypatch.setattr(Path, "read_bytes", fail)
     with pytest.raises(StoreError, match="trunk"):
         ann.sign()
+
+
+def test_an_emptied_shared_head_is_written_again(ann):
+    (place := ann.work / ".git/megalfs").joinpath("commondir").write_bytes(b"")
+    ann.sign()
+    assert ann.tip in ann.user.git("ls-remote", place).out
+
+
+def test_a_failing_shared_head_is_listed_as_a_problem(ann, monkeypatch):
+    ann.user.commit(ann.work, "more", "text")
+    monkeypatch.setattr(shared, "has_bytes", fail)
+    assert "input/output error" in ann.user.repos()["tiny"]["problem"]
 
 
 @TORN
