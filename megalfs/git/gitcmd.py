@@ -75,7 +75,16 @@ def git_environment(
     }
     for index, (name, value) in enumerate(pairs):
         environ |= {f"GIT_CONFIG_KEY_{index}": name, f"GIT_CONFIG_VALUE_{index}": value}
+    if directory is not None and _is_git_dir(directory):
+        # Else git takes the repository around a damaged one. The first entry also covers symlinks and colons.
+        environ["GIT_CEILING_DIRECTORIES"] = f"/proc/self/cwd/..:{directory.parent}"
     return environ | dict(more or {})
+
+
+def _is_git_dir(directory: Path) -> bool:
+    """Whether a directory is a repository itself, perhaps a damaged one, and not a part of a work tree."""
+    has_parts = (os.path.lexists(directory / name) for name in ("HEAD", "config"))
+    return directory.name.endswith(".git") or all(has_parts)
 
 
 def _global_config(directory: Path | None) -> str:

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from helpers_p2p import P2pNode
+from msgspec.structs import replace
 from processes import wait_until
 
 from megalfs.core.node_key import NodeKey
@@ -36,8 +37,8 @@ def ann(tmp_path):
     user.git("pack-refs", "--all", cwd=work)
     tip = user.commit(work, "new", "text")
 
-    def sign():
-        publish_repository(store, repos, repo)
+    def sign(moved=None):
+        publish_repository(store, repos, moved or repo)
         return repos.states.newest(repo.id)[0].state
 
     def copy(state):
@@ -83,6 +84,18 @@ def test_a_ref_that_git_fails_to_list_does_not_move_back(ann, monkeypatch):
     monkeypatch.setattr(Path, "read_bytes", fail)
     with pytest.raises(StoreError, match="trunk"):
         ann.sign()
+
+
+@pytest.mark.parametrize("name", ["tiny/.git", "bare.git", "with:colon/bare"])
+def test_the_repository_around_a_damaged_one_is_not_published(tmp_path, ann, name):
+    """Many people keep their home directory in git."""
+    if not (inner := tmp_path / name).exists():
+        ann.user.git("clone", "--bare", ann.work, inner)
+    ann.user.git("init", "-b", "secret")
+    ann.user.git("commit", "--allow-empty", "-m", "secret")
+    (inner / "HEAD").write_bytes(b"")
+    with pytest.raises(StoreError, match="not a git repository"):
+        ann.sign(replace(ann.repo, path=str(inner)))
 
 
 def test_an_emptied_shared_head_is_written_again(ann):
