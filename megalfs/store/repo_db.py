@@ -103,7 +103,6 @@ class RepoDb:
         with self._mapped():
             self._db = open_database(path, busy_s=BUSY_S_MAX)
             self._db.execute("PRAGMA journal_mode = DELETE")
-            self._db.execute("PRAGMA synchronous = EXTRA")  # with FULL, a power cut can undo the last commit
             self._db.execute("PRAGMA foreign_keys = ON")
         self._migrate(migrations)
 
