@@ -52,8 +52,6 @@ def open_database(path: Path, *, busy_s: float) -> sqlite3.Connection:
     )
     if not syncs:
         database.execute("PRAGMA synchronous = OFF")
-    else:
-        database.execute("PRAGMA synchronous = EXTRA")  # with FULL, a power cut can undo the last commit
     return database
 
 

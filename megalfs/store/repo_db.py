@@ -103,6 +103,8 @@ class RepoDb:
         with self._mapped():
             self._db = open_database(path, busy_s=BUSY_S_MAX)
             self._db.execute("PRAGMA journal_mode = DELETE")
+            if self._db.execute("PRAGMA synchronous").fetchall()[0][0]:  # else the file system cannot sync
+                self._db.execute("PRAGMA synchronous = EXTRA")  # FULL can lose the last commit in a power cut
             self._db.execute("PRAGMA foreign_keys = ON")
         self._migrate(migrations)
 
