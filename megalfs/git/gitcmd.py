@@ -76,7 +76,8 @@ def git_environment(
     for index, (name, value) in enumerate(pairs):
         environ |= {f"GIT_CONFIG_KEY_{index}": name, f"GIT_CONFIG_VALUE_{index}": value}
     if directory is not None and _is_git_dir(directory):
-        # Else git takes the repository around a damaged one. The first entry also covers symlinks and colons.
+        # git searches upwards if a repository is damaged, and may find another one.
+        # The entry in /proc also works for a path with symlinks or colons.
         environ["GIT_CEILING_DIRECTORIES"] = f"/proc/self/cwd/..:{directory.parent}"
     return environ | dict(more or {})
 

@@ -129,3 +129,4 @@ def test_a_node_repairs_its_copy_while_the_owner_is_away(tmp_path, names):
             (copy / name).write_bytes(b"")
         eve.start()
         wait_until(lambda: f"{ann.head(work)}\tHEAD" in eve.git("ls-remote", copy, ok=False).out, "repaired")
+        assert shared_refs(copy) == shared_refs(work / ".git")
