@@ -37,6 +37,7 @@ RESOLVE_MS = 2000
 NEIGHBOURS_MAX = 256
 ADDRESSES_S = 5.0  # between checks for new local addresses; a check of 2,000 takes 0.1 s
 SECOND_QUERY_S = 0.15  # zeroconf sends its first query within 120 ms
+QUERY_S_MIN, QUERY_S_MAX = 8.0, 600.0  # between later queries; the pause doubles (RFC 6762, section 5.2)
 USUAL_ANSWER_S = 0.25  # responders wait up to 120 ms (RFC 6762)
 # zeroconf would repeat its goodbye for 0.25 s. A node that misses the goodbye only dials a closed port.
 GOODBYE_S = 0.01
@@ -123,18 +124,31 @@ class Lan:
         """Asks the nodes that have not answered the first query to answer by multicast.
 
         The first answers come by unicast. A firewall may drop them, or another process on port 5353 may get them.
+        The query is repeated until this node leaves the LAN. zeroconf stops after 14 s, when a switch may still block.
         """
-        from zeroconf import DNSOutgoing, DNSQuestion  # type: ignore[attr-defined]
-
         try:
             await asyncio.sleep(SECOND_QUERY_S)
-            query = DNSOutgoing(0)
-            query.add_question(DNSQuestion(SERVICE, _PTR, _IN))
-            for known in zeroconf.cache.get_all_by_details(SERVICE, _PTR, _IN):
-                query.add_answer_at_time(known, 0)
-            zeroconf.async_send(query)
+            self._query(zeroconf)
         finally:
             self._usual_at = time.monotonic() + USUAL_ANSWER_S
+        pause_s = QUERY_S_MIN
+        while True:
+            await asyncio.sleep(pause_s)
+            if self._zeroconf is None or self._zeroconf.zeroconf is not zeroconf:
+                return
+            self._query(zeroconf)
+            pause_s = min(2 * pause_s, QUERY_S_MAX)
+
+    def _query(self, zeroconf: Zeroconf) -> None:
+        """Asks for the nodes that are unknown, or whose lookup has failed. Their answers start a new lookup."""
+        from zeroconf import DNSOutgoing, DNSPointer, DNSQuestion  # type: ignore[attr-defined]
+
+        query, is_full = DNSOutgoing(0), len(self._there) >= NEIGHBOURS_MAX
+        query.add_question(DNSQuestion(SERVICE, _PTR, _IN))
+        for known in zeroconf.cache.get_all_by_details(SERVICE, _PTR, _IN):
+            if is_full or (isinstance(known, DNSPointer) and known.alias in self._there):
+                query.add_answer_at_time(known, 0)
+        zeroconf.async_send(query)
 
     @property
     def patience_s(self) -> float:

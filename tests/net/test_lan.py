@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from processes import Megalfs
-from zeroconf import DNSIncoming
+from zeroconf import DNSIncoming, DNSPointer
 
 from megalfs.formats.hostport import HostPort
 from megalfs.net.lan import NEIGHBOURS_MAX, SERVICE, Lan, Neighbours
@@ -132,3 +132,27 @@ def test_departed_nodes_do_not_count_towards_the_limit() -> None:
 
 async def _note(heard: list[str], name: str) -> None:
     heard.append(name)
+
+
+def test_unknown_and_unresolved_nodes_are_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that a query lists as known does not answer it."""
+    pauses, sleep = [], asyncio.sleep
+    monkeypatch.setattr("asyncio.sleep", lambda seconds: (pauses.append(seconds), sleep(0))[1])
+    monkeypatch.setattr("zeroconf.asyncio.AsyncServiceBrowser", Mock(return_value=AsyncMock()))
+    names, zeroconf = [f"found.{SERVICE}", f"unresolved.{SERVICE}"], Mock()
+    zeroconf.cache.get_all_by_details.return_value = [DNSPointer(SERVICE, 12, 1, 4500, n) for n in names]
+
+    async def browse() -> None:
+        lan = Lan("127.0.0.1")
+        lan._zeroconf, lan._there = AsyncMock(zeroconf=zeroconf), {names[0]: Mock()}
+        await lan._browse()
+        for _ in range(20):
+            await sleep(0)
+        await lan._leave()
+        await asyncio.wait_for(lan._tasks.join(), 30)
+
+    asyncio.run(browse())
+    assert zeroconf.async_send.call_count > 10
+    assert pauses[-1] == 600
+    [packet] = zeroconf.async_send.call_args.args[0].packets()
+    assert [each.alias for each in DNSIncoming(packet).answers()] == names[:1]
