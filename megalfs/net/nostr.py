@@ -171,7 +171,7 @@ class NostrConnection:
         for pause_s in (*SLOW_S, None):
             async with asyncio.timeout(ANSWER_S_MAX):
                 await self._socket.send_str(f'["EVENT",{note.encode().decode()}]')
-                while (answer := await self._receive())[0] != "OK" or answer[1] != note.id:
+                while not _is_verdict(answer := await self._receive(), note):
                     pass
             reason = " ".join(str(each) for each in answer[3:])[:200]
             if answer[2] or reason.startswith("duplicate:"):
@@ -184,7 +184,7 @@ class NostrConnection:
                 raise TemporaryError(f"it takes no more events for now: {reason}")
             await asyncio.sleep(pause_s)
         log.info("a relay refuses %s of kind %d: %s", note.id, note.kind, reason)
-        return reason
+        return reason or "it refuses an event without a reason"
 
     async def wait(self, news: asyncio.Event, *, since: int, timeout_s: float) -> None:
         """Waits until a new event matches the recent queries, or `news` signals that there is more to publish."""
@@ -233,6 +233,11 @@ class NostrConnection:
         if found := _EVENT_START.match(text):
             return ["EVENT", found[1], None]
         raise RemoteProtocolError(f"it sent {text[:80]!r}, which is not a relay message")
+
+
+def _is_verdict(message: list[Any], note: Note) -> bool:
+    """Whether a message accepts or refuses the one pending event. The refusals of nostr-relay have no id."""
+    return message[:2] == ["OK", note.id] or message[:3] == ["OK", "", False]
 
 
 def _without_content(text: str) -> str:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from socket import create_server
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
@@ -222,3 +223,22 @@ def test_a_second_that_fills_a_page_hides_no_older_event(times: tuple[int, ...])
             return await connection.ask({"kinds": [ISSUE]})
 
     assert {each.created_at for each in asyncio.run(run())} == set(times)
+
+
+@pytest.mark.parametrize(
+    ("answer", "reason"),
+    [
+        (["", False, "invalid: too long"], "invalid: too long"),  # as nostr-relay does
+        ([note(1).id, False, ""], "it refuses an event without a reason"),
+    ],
+)
+def test_a_refusal_may_lack_the_id_or_the_reason(answer: list[object], reason: str) -> None:
+    messages = [["OK", "", True, ""], ["OK", note(2).id, False, "blocked: another"], ["OK", *answer]]
+    received = [Mock(data=text) for text in (*map(json.dumps, messages), None)]
+
+    async def publish() -> str:
+        connection = nostr.NostrConnection(AsyncMock(receive=AsyncMock(side_effect=received)))
+        await connection.hear()
+        return await connection.publish(note(1))
+
+    assert asyncio.run(publish()) == reason
