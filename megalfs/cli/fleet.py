@@ -44,10 +44,10 @@ def add_commands(commands: Commands) -> None:
 
 
 def _lone_tracker(context: Context) -> tuple[Root, RunningNode] | None:
-    """The tracker of this root, if no node runs beside it."""
+    """The tracker of this root, unless a node runs beside it and has trackers to ask."""
     with suppress(NotFoundError):
         root = context.root(create=False)
-        if root.read_node() is None and (trackers := root.read_trackers()):
+        if (trackers := root.read_trackers()) and not (root.read_node() and context.settings().trackers):
             return root, trackers[0]
     return None
 
@@ -168,13 +168,19 @@ def _lacking(document: dict[str, Any], names: set[str]) -> list[str]:
     """The machines that lack something, followed by the requested names that no machine keeps yet."""
     from megalfs.core.keep import without_channel
 
-    bad = {each["node"] for each in document["findings"] if each["level"] == "bad"}
+    bad = {
+        each["node"]
+        for each in document["findings"]
+        if each["level"] == "bad" and (not each["name"] or _is_wanted(names, each["name"]))
+    }
     found = [
         node["name"]
         for node in document["nodes"]
         if any(kept["state"] != "ready" for kept in node["kept"] if _is_wanted(names, kept["name"]))
         or node["name"] in bad
     ]
+    if bad.difference(found):  # a finding about the tracker itself: its table is full
+        found.append("the tracker's list")
     kept = {model["name"] for model in document["models"]}
     return found + sorted(names - kept - set(map(without_channel, kept)))
 
@@ -250,6 +256,7 @@ def _fetch_fleet(tracker: str, read_token: str) -> dict[str, Any]:
     from megalfs.formats.text import decode_text
     from megalfs.net import reach
     from megalfs.net.http import HttpClient, check_status
+    from megalfs.node.local_node import ANSWER_BYTES_MAX
     from megalfs.store.files import map_os_errors
 
     reach.name([tracker])
@@ -261,7 +268,7 @@ def _fetch_fleet(tracker: str, read_token: str) -> dict[str, Any]:
             headers["Authorization"] = f"Bearer {decode_text(content).strip()}"
         except UnicodeDecodeError as error:
             raise ConfigError(f"read_token: cannot read {read_token!r}: {error}") from error
-    reply = HttpClient().get(url, headers=headers)
+    reply = HttpClient().get(url, bytes_max=ANSWER_BYTES_MAX, headers=headers)
     if reply.status == HTTPStatus.UNAUTHORIZED:
         raise NotAuthorisedError(
             f"{tracker} shows the cluster only to itself and to trusted machines",

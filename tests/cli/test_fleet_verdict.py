@@ -1,0 +1,90 @@
+"""The exit code of `fleet` covers the whole cluster, and only the requested names."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from nodes import place, running, url
+from processes import environment
+
+from megalfs.cli.context import Context
+from megalfs.cli.main import make_parser
+from megalfs.cli.ui import Ui
+from megalfs.core.fleet import SILENT_S, MachineState
+from megalfs.core.keep import Disk, Kept
+from megalfs.core.node_key import NodeKey
+from megalfs.errors import PartialError
+from megalfs.net.http import JSON_BYTES_MAX
+from megalfs.node.fleet import FleetService
+from megalfs.node.node import PeerNode
+
+READY = Kept(name="m", path="/m", state="ready")
+
+
+def report(node: PeerNode, name: str, *kept: Kept, ago_s: float = 0.0) -> None:
+    state = MachineState(name=name, at=name, kept=kept, disk=Disk(path="/", total=1, free=1, ours=1))
+    node.services[0]._fleet.put(NodeKey(bytes(32)), state, now=node.now() - ago_s)
+
+
+async def fleet(root: Path, *words: str) -> int:
+    args = make_parser("fleet").parse_args(["fleet", "--root", str(root), *words])
+    return await asyncio.to_thread(args.run, Context(args, environment(root, {}), Ui()))
+
+
+def test_the_failure_of_another_name_does_not_count(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with running(tmp_path, services=[FleetService], is_tracker=True) as tracker:
+            other = Kept(name="n@canary", path="/n", state="ready", hook="failed", why="keep_hook failed")
+            report(tracker, "gpu", READY, other, Kept(name="typo", path="/t", state="failed", why="unknown"))
+            assert await fleet(tmp_path, "m", "--tracker", url(tracker)) == 0
+            for names in ([], ["n"], ["typo"]):
+                with pytest.raises(PartialError, match="on gpu"):
+                    await fleet(tmp_path, *names, "--tracker", url(tracker))
+            report(tracker, "gpu", READY, ago_s=SILENT_S + 1)
+            with pytest.raises(PartialError, match="on gpu"):
+                await fleet(tmp_path, "m", "--tracker", url(tracker))
+
+    asyncio.run(run())
+
+
+def test_a_full_table_is_no_success(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("megalfs.core.fleet.NODES_MAX", 1)
+
+    async def run() -> None:
+        async with running(tmp_path, services=[FleetService], is_tracker=True) as tracker:
+            report(tracker, "gpu1", Kept(name="m", path="/m"))
+            report(tracker, "gpu2", READY)
+            with pytest.raises(PartialError, match="not everything is on the tracker's list"):
+                await fleet(tmp_path, "--tracker", url(tracker))
+
+    asyncio.run(run())
+
+
+def test_a_large_fleet_is_read_without_a_node(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with running(tmp_path, services=[FleetService], is_tracker=True) as tracker:
+            report(tracker, "gpu", Kept(name="m", path="/m", state="ready", version="0" * JSON_BYTES_MAX))
+            assert await fleet(tmp_path, "--tracker", url(tracker)) == 0
+
+    asyncio.run(run())
+
+
+def test_a_node_without_trackers_does_not_hide_the_tracker_beside_it(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with (
+            running(tmp_path, services=[FleetService], is_tracker=True) as tracker,
+            running(tmp_path, services=[FleetService]) as node,
+        ):
+            report(tracker, "gpu", Kept(name="m", path="/m"))
+            report(node, "head", READY)
+            tracker.store.root.write_tracker(listen=str(place(tracker)), http_port=tracker.port)
+            node.store.root.write_node(listen=str(place(node)), http_port=node.port)
+            try:
+                with pytest.raises(PartialError, match="on gpu"):
+                    await fleet(tmp_path)
+            finally:
+                node.store.root.clear_node()
+
+    asyncio.run(run())
