@@ -146,6 +146,24 @@ def _show_code(context: Context, code: str) -> None:
         ui.command_for_others(command, code)
 
 
+@contextmanager
+def _naming_partials(context: Context, store: Store) -> Iterator[None]:
+    """Names the hidden files that a failed transfer leaves. The user's root does not know them, so `gc` misses them."""
+    from megalfs.store.gc import half_done
+
+    began_s = int(store.root.path.stat().st_mtime)
+    try:
+        yield
+    except BaseException:
+        for each in half_done(store.root):
+            if not each.is_running and each.at_s >= began_s:
+                context.ui.warn(
+                    f"a new code for {each.target.name!r} resumes from {str(each.part)!r}; "
+                    f"otherwise delete that file and {each.state.name!r}"
+                )
+        raise
+
+
 def _receive(context: Context) -> int:
     from megalfs.cli.progress import ProgressBar
     from megalfs.cli.running import run_until_signal
@@ -167,6 +185,7 @@ def _receive(context: Context) -> int:
     )
     with (
         _temporary_store() as store,
+        _naming_partials(context, store),
         for_output(context, store, wanted) as options,
         ProgressBar(context.ui, "receive") as progress,
     ):

@@ -11,6 +11,8 @@ from gateways import behind_gateway, capture
 from machines import Lan, lan
 from processes import Running, wait_until
 
+from megalfs.store.partial_state import read_state
+
 __all__ = ["lan"]
 
 
@@ -131,3 +133,20 @@ def test_the_receiver_ends_when_the_sender_is_stopped(new_node, tmp_path: Path, 
     assert done.code == 5
     assert "the sender stopped" in done.err
     assert "a new code" in done.err
+
+
+def test_an_interrupted_receiver_names_its_part_file(new_node, tmp_path: Path) -> None:
+    (film := tmp_path / "film").write_bytes(os.urandom(30_000_000))
+    _, receive = start_sending(new_node, film, "--limit-up", "2M")
+    receiver = new_node("bob").start(*receive, "-o", tmp_path / "got")
+
+    def has_a_chunk() -> bool:
+        return any(
+            state and state.bits().count for state in map(read_state, tmp_path.glob("*.megalfs-state"))
+        )
+
+    wait_until(has_a_chunk, "the first chunk")
+    done = receiver.stop(signal.SIGINT)
+    [part] = tmp_path.glob("*.megalfs-part")
+    assert done.code == 130
+    assert str(part) in done.err
