@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
@@ -55,8 +55,10 @@ class LockedError(Exception):
 class Locks:
     """The locks of every repository of one node. Methods block."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, id_of: Callable[[str], object | None] = lambda _: None) -> None:
+        """`id_of` identifies the shared repository behind a name. All its names have the same locks."""
         self._path = path
+        self._id_of = id_of
 
     def create(self, repository: str, path: str, owner: str) -> Lock:
         """Locks a path.
@@ -71,14 +73,12 @@ class Locks:
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         lock = Lock(secrets.token_hex(16), path, owner, now)
         with self._database() as database:
-            try:
-                database.execute(
-                    "insert into locks (id, repository, path, owner, locked_at) values (?, ?, ?, ?, ?)",
-                    (lock.id, repository, path, owner, now),
-                )
-            except sqlite3.IntegrityError as error:
-                found = self._select(database, repository, path=path)
-                raise (LockedError(found[0]) if found else StoreError(str(error))) from error
+            if found := self._select(database, repository, path=path):
+                raise LockedError(found[0])
+            database.execute(
+                "insert into locks (id, repository, path, owner, locked_at) values (?, ?, ?, ?, ?)",
+                (lock.id, repository, path, owner, now),
+            )
         return lock
 
     def find(
@@ -120,8 +120,17 @@ class Locks:
         except sqlite3.OperationalError as error:
             raise StoreError(f"cannot use {str(self._path)!r}: {error}") from error
 
-    @staticmethod
+    def _names(self, database: sqlite3.Connection, repository: str) -> list[str]:
+        """The names under which a repository may have locks. Clones still use its former names."""
+        if (own := self._id_of(repository)) is None:
+            return [repository]
+        others = database.execute(
+            "select distinct repository from locks where repository != ?", (repository,)
+        )
+        return [repository, *(name for (name,) in others if self._id_of(name) == own)]
+
     def _select(
+        self,
         database: sqlite3.Connection,
         repository: str,
         *,
@@ -130,9 +139,11 @@ class Locks:
         cursor: str = "",
         limit: int = 1,
     ) -> list[Lock]:
+        names = self._names(database, repository)
+        marks, operator = ", ".join("?" * len(names)), "=" if path else ">="
         rows = database.execute(
-            "select id, path, owner, locked_at from locks where repository = ? and (? = '' or path = ?)"
+            f"select id, path, owner, locked_at from locks where repository in ({marks}) and path {operator} ?"  # noqa: S608
             " and (? = '' or id = ?) and path >= ? order by path limit ?",
-            (repository, path, path, lock_id, lock_id, cursor, limit),
+            (*names, path, lock_id, lock_id, cursor, limit),
         )
         return [Lock(*row) for row in rows]

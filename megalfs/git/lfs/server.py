@@ -21,7 +21,7 @@ import json
 import logging
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 import msgspec
@@ -51,6 +51,7 @@ from megalfs.node.threads import for_asker
 from megalfs.store.mounts import MountHangError
 
 if TYPE_CHECKING:
+    from megalfs.core.repos.repoid import RepoId
     from megalfs.git.lfs.downloads import Downloads
     from megalfs.git.lfs.objects import Intake, Objects
     from megalfs.git.lfs.shared_objects import SharedLfs
@@ -168,7 +169,7 @@ class LfsServer:
         self._intake = intake
         self._shared = shared
         self._users = Users(node.store.root)
-        self._locks = Locks(objects.directory / "locks.sqlite")
+        self._locks = Locks(objects.directory / "locks.sqlite", shared.named)
         node.guard.logins.append(self._skips_allow_list)
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
@@ -347,11 +348,15 @@ class LfsServer:
         repo = await for_asker(self._shared.named, request.match_info["repo"])
         async with self._shared.coming(repo, oid):
             await receive(request.content, oid, self._intake, size=request.content_length)
+        await self._arrived(request, repo, oid)
+        return _json({})
+
+    async def _arrived(self, request: web.Request, repo: RepoId | None, oid: Oid) -> None:
+        """Gives a pushed object to its repository, and announces it to that repository's trackers."""
         if repo is not None:
             await for_asker(self._shared.came, repo, oid)
         self._trackers.received(oid, request.match_info["repo"])
         self._node.announcer.wake()
-        return _json({})
 
     async def _pull(self, request: web.Request) -> web.StreamResponse:
         """Replaces an upload: the client sends its manifest, and the node pulls the chunks that it lacks.
@@ -361,13 +366,21 @@ class LfsServer:
         """
         self._writer(request)
         manifest, signatures, caller = await read_offer(request)
-        if not await for_asker(
-            self._may_read(request), manifest.oid
-        ):  # the pull would run with our own rights
+        may_read = self._may_read(request)
+        if not await for_asker(may_read, manifest.oid):  # the pull would run with our own rights
             raise NotFoundError(f"no blob {manifest.oid} here")
         repo = await for_asker(self._shared.named, request.match_info["repo"])
+
+        async def replies() -> AsyncGenerator[dict[str, object], None]:
+            async with aclosing(self._downloads.fetch(manifest, signatures, caller=caller)) as progress:
+                async for reply in progress:
+                    # A private object may have come from another peer, so the client must not pass it on.
+                    if reply.get("done") and await for_asker(may_read, manifest.oid):
+                        await self._arrived(request, repo, manifest.oid)
+                    yield reply
+
         async with self._shared.coming(repo, manifest.oid):
-            return await respond(request, self._downloads.fetch(manifest, signatures, caller=caller))
+            return await respond(request, replies())
 
     async def _verify(self, request: web.Request) -> web.Response:
         self._check_reader(request)

@@ -73,7 +73,8 @@ class Unsynced:
     def recheck(self, oids: list[Oid]) -> None:
         """Hashes the objects that `withdraw` returned. Intact ones are offered again, and the rest are forgotten."""
         for oid in oids:
-            if not self._store.recheck(oid):
+            # The store has no record of an unfinished download.
+            if self._store.find(oid) is not None and not self._store.recheck(oid):
                 log.warning("%s was damaged when this machine went down, and is no longer served", oid)
         with self._lock:
             self._write()

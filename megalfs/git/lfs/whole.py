@@ -24,7 +24,7 @@ from msgspec import Struct
 from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.link import S3_SCHEME
 from megalfs.core.topology import Tier
-from megalfs.errors import IntegrityError, MegalfsError
+from megalfs.errors import BusyError, IntegrityError, MegalfsError
 from megalfs.git.lfs.client import OBJECTS_PER_REQUEST
 from megalfs.git.lfs.origins import OverdueServers
 from megalfs.net.tasks import Tasks, wait_at_most
@@ -161,7 +161,7 @@ class WholeDownloads:
         await self.record()
 
     async def record(self) -> None:
-        """Returns when the store knows every file that has been written."""
+        """Returns when the store knows every file that has been written, or has found its index busy."""
         self._is_due.set()
         await asyncio.shield(self._tasks.join())
 
@@ -196,11 +196,14 @@ class WholeDownloads:
             log.info("%s: %s", wanted.oid, error)
             return False
         self._node.swarms.totals.from_origin(wanted.size)
+        self._enqueue([wanted])
+        return True
+
+    def _enqueue(self, written: Sequence[_Wanted]) -> None:
         if not self._unrecorded:
             self._is_due.clear()
             self._tasks.start(self._record_later())
-        self._unrecorded.append(wanted)
-        return True
+        self._unrecorded.extend(written)
 
     async def _wait_for_turn(self, size: int) -> None:
         now = asyncio.get_running_loop().time()
@@ -211,7 +214,12 @@ class WholeDownloads:
     async def _record_later(self) -> None:
         await wait_at_most(RECORD_AFTER_S, self._is_due)
         written, self._unrecorded = self._unrecorded, []
-        await asyncio.to_thread(self._publish, written)
+        try:
+            await asyncio.to_thread(self._publish, written)
+        except BusyError as error:
+            log.info("%s", error)
+            if not self._node.is_draining:
+                self._enqueue(written)
         self._node.announcer.wake()
 
     def _publish(self, written: Sequence[_Wanted]) -> None:
@@ -226,7 +234,7 @@ class WholeDownloads:
             self._publish_one(each)
 
     def _publish_one(self, wanted: _Wanted) -> None:
-        """Records a file if it is the object, and else removes it."""
+        """Records a file if it is the object, and else removes it. Raises BusyError if the index is busy."""
 
         def check(found: Sequence[Oid]) -> None:
             if list(found) != [wanted.oid]:
@@ -239,6 +247,8 @@ class WholeDownloads:
                 publish(self._node.store, wanted.path, coming=check)
             except ChangedError:
                 continue
+            except BusyError:
+                raise
             except (MegalfsError, OSError) as error:
                 log.info("%s", error)
             return
