@@ -90,7 +90,7 @@ def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
     now = int(time.time())  # noqa: TID251 - a record's dates are read on other machines
     found = snapshot(git_dir, last.refs if last else None)
     for name in found.damaged:
-        log.warning("%s: %s", repo.name, damage_text(name, found.refs))
+        log.warning("%s: %s", repo.name, damage_text(name, found.refs, git_dir))
     place = place_to_clone(git_dir)
     if place == git_dir or head_of(place) != found.branch:
         keep_head(git_dir, found.branch)

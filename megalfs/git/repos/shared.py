@@ -130,15 +130,25 @@ def snapshot(git_dir: Path, signed: Mapping[str, str] | None = None) -> SharedRe
     new = {name.lower() for name in refs.keys() - signed.keys()}  # a file system may ignore case
     for name, before in signed.items():
         may_be_missed = refs.get(name) != before and name.lower() not in new
-        if may_be_missed and (now := _loose_ref(git_dir / name)) is not None:
+        if may_be_missed and ((now := _loose_ref(git_dir / name)) is not None or _lost_packed_refs(git_dir)):
             refs[name] = now or before
             damaged += [] if now else [name]
     return SharedRefs(refs, _branch(git_dir, refs), tuple(damaged))
 
 
-def damage_text(name: str, signed: Mapping[str, str]) -> str:
+def damage_text(name: str, signed: Mapping[str, str], git_dir: Path | None = None) -> str:
     """Tells the owner of a damaged ref, and of the value that restores it."""
-    return f"the file of {name} is damaged or unreadable; copies keep its last value, {signed[name]}"
+    kept = f"copies keep its last value, {signed[name]}"
+    if git_dir is not None and _lost_packed_refs(git_dir):
+        return f"packed-refs is empty, and {name} is gone; {kept}. If you deleted that ref, delete packed-refs too"
+    return f"the file of {name} is damaged or unreadable; {kept}"
+
+
+def _lost_packed_refs(git_dir: Path) -> bool:
+    """Whether `packed-refs` is empty, as after a power cut. git itself always writes a header."""
+    with map_os_errors("cannot read packed-refs"), suppress(FileNotFoundError):
+        return (git_dir / "packed-refs").stat().st_size == 0
+    return False
 
 
 def _loose_ref(path: Path) -> str | None:
@@ -264,7 +274,7 @@ def has_updates(repos: Repos, repo: Repo) -> bool:
         if shared_refs(Path(repo.path)) == signed:
             return False
         if damaged := snapshot(Path(repo.path), signed).damaged:
-            raise StoreError(damage_text(damaged[0], signed))
+            raise StoreError(damage_text(damaged[0], signed, Path(repo.path)))
         return True
     states = repos.states.newest(repo.id)
     return bool(states) and any(clone.seq < states[0].state.seq for clone in repos.clones(repo.id))

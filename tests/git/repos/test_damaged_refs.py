@@ -68,6 +68,23 @@ def test_a_damaged_ref_keeps_its_value_and_blocks_no_other_change(ann, caplog, t
     assert shared_refs(ann.copy(state)) == ann.first.refs | {"refs/heads/main": commit}
 
 
+def test_an_emptied_file_of_packed_refs_deletes_no_refs(ann):
+    (packed := ann.work / ".git/packed-refs").write_bytes(b"")
+    assert ann.sign() == ann.first
+    with pytest.raises(StoreError, match="packed-refs"):
+        has_updates(ann.repos, ann.repo)
+    packed.unlink()
+    assert set(ann.sign().refs) == {TRUNK}
+
+
+def test_deleting_the_last_packed_ref_is_announced(ann):
+    ann.user.git("checkout", "--detach", cwd=ann.work)
+    for name in ann.first.refs:
+        ann.user.git("update-ref", "-d", name, cwd=ann.work)
+    ann.user.git("branch", "trunk", ann.tip, cwd=ann.work)
+    assert set(ann.sign().refs) == {TRUNK}
+
+
 def test_no_state_is_signed_if_a_damaged_ref_needs_a_new_bundle(ann):
     (ann.work / ".git" / TRUNK).write_bytes(b"")
     ann.user.git("tag", "-d", "v1", cwd=ann.work)
