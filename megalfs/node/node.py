@@ -89,6 +89,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 BACKLOG = 512
+ALLOW_AGAIN_S = 30.0
 ASKERS_MAX = 8192  # sessions of a tracker: twice as many as the machines it shows (`core/fleet.py`)
 # A pull checks its reachability only after this delay. Most pulls have ended by then.
 PULL_S = 2.0
@@ -313,11 +314,18 @@ class PeerNode:
 
     def follow_allow_keys(self) -> None:
         """Gives the gated files that are already here the current `allow_keys`. Only for a root's own node."""
+
+        async def again() -> None:
+            await asyncio.sleep(ALLOW_AGAIN_S)
+            self.follow_allow_keys()
+
         try:
             if self._has_repos:
                 self.repos.access.set_gated_readers(self.settings.allow_keys | {self.key.public})
         except MegalfsError as error:
             log.warning("cannot apply allow_keys to gated files: %s", error)
+            if not self.store.root.is_read_only:
+                self._tasks.start(again())
 
     def known(self, oids: Sequence[Oid]) -> tuple[set[Oid], set[Oid]]:
         """Those of the blobs that are recorded, and those that are only found in a cache. Blocks."""

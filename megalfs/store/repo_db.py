@@ -125,11 +125,11 @@ class RepoDb:
             self._db.execute("BEGIN IMMEDIATE")
             try:
                 yield self._db
+                self._db.execute("COMMIT")  # if a reader blocks it, the transaction stays open
             except BaseException:
                 if self._db.in_transaction:  # SQLite rolls back by itself when the disk is full
                     self._db.execute("ROLLBACK")
                 raise
-            self._db.execute("COMMIT")
 
     def rows(self, query: str, *values: object) -> list[tuple[object, ...]]:
         """All rows of a query."""
@@ -167,7 +167,7 @@ class RepoDb:
         except sqlite3.OperationalError as error:
             if "locked" in str(error):
                 raise BusyError(f"another process uses {str(self._path)!r}") from error
-            if error.sqlite_errorcode == sqlite3.SQLITE_FULL:
+            if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
                 raise SpaceError(f"cannot write {str(self._path)!r}: no space left on device") from error
             raise StoreError(f"cannot use {str(self._path)!r}: {error}") from error
         except sqlite3.DatabaseError as error:

@@ -2,7 +2,8 @@
 
 import asyncio
 import socket
-from contextlib import AsyncExitStack
+import sqlite3
+from contextlib import AsyncExitStack, closing
 from random import Random
 
 import pytest
@@ -273,6 +274,21 @@ def test_gated_files_follow_allow_keys(play, is_added):
         ann.restrict(OID)
         apply(ann, replace(ann.settings, allow_keys=after))
         assert (ann.guard.is_allowed_key(FRIEND) and ann.may_read(FRIEND, OID)) is is_added
+
+    play(story)
+
+
+def test_gated_files_follow_allow_keys_once_the_database_is_free(play, monkeypatch):
+    monkeypatch.setattr("megalfs.store.repo_db.BUSY_S_MAX", 0.01)
+    monkeypatch.setattr("megalfs.node.node.ALLOW_AGAIN_S", 0.01)
+
+    async def story(start):
+        ann = await start("ann", allow_keys=frozenset([FRIEND]))
+        ann.restrict(OID)
+        with closing(sqlite3.connect(ann.store.root.path / "repos.sqlite")) as other:
+            other.execute("BEGIN IMMEDIATE")
+            apply(ann, replace(ann.settings, allow_keys=frozenset()))
+        await until(lambda: not ann.may_read(FRIEND, OID))
 
     play(story)
 
