@@ -16,7 +16,6 @@ import threading
 from collections import OrderedDict
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cached_property, lru_cache
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeAlias
 
@@ -27,7 +26,15 @@ from megalfs.core.signing import SIGNATURES_MAX, format_signatures, parse_signat
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.batches import FILES_MAX
-from megalfs.store.files import exists, map_os_errors, one_spelling, pread_into, real_path, sync_noted
+from megalfs.store.files import (
+    entries,
+    exists,
+    map_os_errors,
+    one_spelling,
+    pread_into,
+    real_path,
+    sync_noted,
+)
 from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
 from megalfs.store.mounts import hangs, watched
 from megalfs.store.nfs import is_on_nfs, refreshed
@@ -645,9 +652,8 @@ class Store:
 
     def _is_used_by_other_host(self, oid: Oid, *, besides: Path | None = None) -> bool:
         """Whether any host has a place record of the blob. Hosts of a root share manifests and small blobs."""
-        name = f"places/{oid}.json"
-        records = chain([self.root.path / name], self.root.path.glob(f"hosts/*/{name}"))
-        return any(each.parents[1] != besides and exists(each) for each in records)
+        hosts = self.root.path, *entries(self.root.path / "hosts")
+        return any(host != besides and exists(host / f"places/{oid}.json") for host in hosts)
 
     # Manifests.
 

@@ -61,6 +61,8 @@ _NONSENSE = frozenset({errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG, errno.ELO
 PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
 NO_SYNC = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF})
 ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})  # after other errors, a path may still exist
+# Not ESTALE, which NFS reports for a removed file.
+_DISK_FAILURES = frozenset({errno.EIO, errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTDOWN})
 # How a file system refuses links or modes if it has none. rclone reports EIO.
 UNSUPPORTED = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EIO})
 _NO_LINK = UNSUPPORTED | {errno.EMLINK, errno.EXDEV, errno.EINVAL}
@@ -490,21 +492,34 @@ def write_json(path: Path, document: dict[str, Json], *, durable: bool = False) 
     write_atomic(path, (json.dumps(document) + "\n").encode("ascii"), durable=durable)
 
 
-def read_json(path: Path) -> dict[str, Json] | None:
-    """The JSON object in `path`; None if the file is missing, unreadable or damaged.
+def read_sidecar(path: Path) -> bytes | None:
+    """The bytes of a small file; None if it is missing, too long, or closed to this user.
 
     Raises:
-        StoreError: the process lacks descriptors or memory.
+        StoreError: the disk fails, or the process lacks descriptors or memory.
     """
     try:
-        if path.stat().st_size > SIDECAR_BYTES_MAX:
-            return None
-        document = json.loads(path.read_bytes())
-    except (OSError, ValueError, RecursionError) as error:
-        if isinstance(error, OSError) and shortage(error):
+        return path.read_bytes() if path.stat().st_size <= SIDECAR_BYTES_MAX else None
+    except OSError as error:
+        if error.errno in _DISK_FAILURES or shortage(error):
             raise mapped_error(error, f"cannot read {str(path)!r}") from error
         return None
+
+
+def read_json(path: Path) -> dict[str, Json] | None:
+    """As `read_sidecar`, for a JSON object. Also returns None for a damaged file."""
+    try:
+        document = json.loads(read_sidecar(path) or b"null")
+    except (ValueError, RecursionError):
+        return None
     return cast("dict[str, Json]", document) if isinstance(document, dict) else None
+
+
+def entries(directory: Path) -> list[Path]:
+    """The sorted entries of a directory, if it exists. Raises OSError; `Path.glob` hides that since Python 3.12."""
+    with contextlib.suppress(FileNotFoundError):
+        return sorted(directory.iterdir())
+    return []
 
 
 def exists(path: Path) -> bool:

@@ -6,6 +6,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.errors import StoreError
 from megalfs.store.claim import is_own_file, silence_s
 from megalfs.store.files import map_os_errors, nonce, read_json, write_json
 from megalfs.store.owner import Owner
@@ -21,7 +22,7 @@ JOURNAL_AGE_S_MAX = 86400.0  # a group of small files takes seconds, and a large
 def remove_left_behind(root: Root) -> None:
     """Removes the temporary files of processes that have ended."""
     here = root.owner()
-    with suppress(OSError):  # the root may be read-only
+    with suppress(OSError, StoreError):  # the root may be read-only, or fail
         for path in list(root.groups.iterdir()):
             document = read_json(path) or {}
             owner, parts = Owner.from_json(document.get("owner")), document.get("parts")

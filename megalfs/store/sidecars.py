@@ -22,10 +22,12 @@ from megalfs.errors import NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.files import (
     Json,
+    entries,
     fsync_dir,
     has_bytes,
     map_os_errors,
     read_json,
+    read_sidecar,
     sync_later,
     write_atomic,
     write_json,
@@ -188,9 +190,9 @@ class Sidecars:
             self._place_path(oid).unlink(missing_ok=True)
 
     def blobs(self) -> Iterator[tuple[Blob, list[KnownManifest]]]:
-        """Every place record that can be read, with the manifests that were computed here."""
-        for path in sorted(self._root.places.glob("*.json")):
-            document = read_json(path)
+        """Every valid place record, with the manifests that were computed here."""
+        for path in entries(self._root.places):
+            document = read_json(path) if path.suffix == ".json" else None
             found = _blob_of(document) if document is not None else None
             if found is not None and path.stem == str(found[0].oid):
                 yield found
@@ -209,15 +211,11 @@ class Sidecars:
 
     def names(self) -> Iterator[bytes]:
         """The bytes of every name record; the reader checks them."""
-        for path in _hex_entries(self._root.names):
-            with suppress(OSError):
-                yield path.read_bytes()
+        return filter(None, map(read_sidecar, _hex_entries(self._root.names)))
 
 
 def _hex_entries(directory: Path) -> list[Path]:
-    with suppress(FileNotFoundError):  # nothing was kept here, and the root cannot be written
-        return sorted(path for path in directory.iterdir() if _HEX.match(path.name))
-    return []
+    return [path for path in entries(directory) if _HEX.match(path.name)]
 
 
 def _blob_of(document: dict[str, Json]) -> tuple[Blob, list[KnownManifest]] | None:
@@ -260,7 +258,7 @@ def _place_of(entry: Json) -> Place | None:
 
 
 def fill_index(index: Index, sidecars: Sidecars) -> None:
-    """Fills an empty index from the sidecars. Unreadable sidecars are skipped."""
+    """Fills an empty index from the sidecars. Skips damaged ones, but raises if the disk fails."""
     with index.change():
         _fill_blobs(index, sidecars)
         for oid, manifest_id, is_refuted in sidecars.manifests():
