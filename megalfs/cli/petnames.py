@@ -85,7 +85,7 @@ def _set(context: Context) -> int:
         repos.nodes.set_name(name, key)
         repos.registry_mark(name).unlink(missing_ok=True)
         if address:
-            repos.nodes.put_address(key, HostPort.parse(address))
+            repos.nodes.prefer_address(key, HostPort.parse(address))
     context.ui.answer({"name": name, "key": str(key)}, f"{name} {key}")
     return 0
 

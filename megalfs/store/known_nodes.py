@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.repoid import RepoId, RepoUrl, key_hash_in
@@ -63,6 +64,14 @@ class KnownNodes:
         known = self.find(key)
         if known is None or not known.updated_at:
             self.put(KnownNode(key, "", (address,), (), "", "", 0))
+
+    def prefer_address(self, key: NodeKey, address: HostPort) -> None:
+        """Stores an address from the user before the node's own, until the node describes itself again."""
+        known = self.find(key)
+        if known is None or not known.updated_at:
+            self.put_address(key, address)
+        else:
+            self.put(replace(known, addresses=tuple(dict.fromkeys([address, *known.addresses]))))
 
     def put_key(self, key: NodeKey) -> None:
         """Stores a key without an address, so that `key_with` finds it."""

@@ -1,0 +1,26 @@
+"""`megalfs name set` stores the address that comes with a key."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from msgspec.structs import replace
+from processes import Megalfs
+
+from megalfs.core.signing import SigningKey
+from megalfs.formats.hostport import HostPort
+from megalfs.store.known_nodes import KnownNode
+from megalfs.store.repos import Repos
+from megalfs.store.root import Root
+
+
+def test_a_node_known_by_gossip_gets_the_new_address(megalfs: Megalfs) -> None:
+    old, new = HostPort("127.0.0.1", 1), HostPort("127.0.0.1", 2)
+    heard = KnownNode(SigningKey(bytes(32)).public, "ann", (old,), (old,), "full", "1", 1000)
+    with closing(Repos(Root.open(megalfs.root, create=True))) as repos:
+        repos.nodes.put(heard)
+        repos.nodes.put_address(heard.key, new)
+        assert repos.nodes.find(heard.key) == heard, "only the user overrides a node's description"
+        for _ in range(2):
+            megalfs.ok("name", "set", "ann", f"{heard.key}@{new}")
+            assert repos.nodes.find(heard.key) == replace(heard, addresses=(new, old))
