@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from megalfs.core.repos.board import places
 from megalfs.core.repos.broadcasts import broadcast, last_update
@@ -46,8 +46,16 @@ log = logging.getLogger(__name__)
 BRANCHES = 30618
 ACTIONS = {ISSUE: "issue", PATCH: "request"}  # as events of kind 111 call them
 STAY_S_MAX = 3600.0  # then all events are read again, since an unknown fork may be known by now
+REFUSED_S = 3600.0  # then a refused event is sent again
 SET_BACK_S_MAX = 86_400  # a relay must not be able to choose any date for our branches
 ROOTS_AT_ONCE = 100  # ids per query; relays refuse long queries
+
+
+class _Refusal(NamedTuple):
+    """When an event may be sent again, and why the relay refused it."""
+
+    until_s: float
+    reason: str
 
 
 def announcement_tags(repo: Repo, relays: Iterable[str]) -> tuple[Tag, ...]:
@@ -108,10 +116,12 @@ class RelaySync:
 
     async def _stay_connected(self, relay: RepoRelay) -> None:
         """Stays connected to a relay until it is removed."""
+        # By event id. It outlives a connection: nostr-relay doubles its delay with each refusal, until we time out.
+        refused: dict[str, _Refusal] = {}
         while relay in await asyncio.to_thread(self._relays):
             try:
                 async with connect_relay(relay.url) as connection:
-                    await self._exchange(connection, relay)
+                    await self._exchange(connection, relay, refused)
             except MegalfsError as error:
                 log.warning("the relay %s: %s", relay.url, error)
                 self.problems[relay] = str(error)
@@ -122,9 +132,11 @@ class RelaySync:
         del self._news[relay]
         self.problems.pop(relay, None)
 
-    async def _exchange(self, connection: NostrConnection, relay: RepoRelay) -> None:
+    async def _exchange(
+        self, connection: NostrConnection, relay: RepoRelay, refused: dict[str, _Refusal]
+    ) -> None:
         there: set[str] = set()  # ids of the relay's events, and of notes that have a broadcast there
-        since, end_s, refusal = 0, self._node.now() + STAY_S_MAX, ""
+        since, end_s = 0, self._node.now() + STAY_S_MAX
         while self._node.now() < end_s and relay in await asyncio.to_thread(self._relays):
             repo = await asyncio.to_thread(self._repos.find, relay.repo)
             if repo is None:
@@ -139,9 +151,7 @@ class RelaySync:
             there |= {note.id for note in came} | {
                 _beside(note.root) for note in came if note.kind == BROADCAST
             }
-            refused, fault = await self._publish(connection, relay, repo, there)
-            refusal = refused or refusal
-            self.problems[relay] = fault or refusal
+            self.problems[relay] = await self._publish(connection, relay, repo, there, refused)
             since = began - EARLY_S_MAX
             await connection.wait(
                 self._news[relay], since=since, timeout_s=self._node.settings.sync_interval_s
@@ -171,30 +181,43 @@ class RelaySync:
             log.info("the new commits of %s: %s", repo.name, error)
 
     async def _publish(
-        self, connection: NostrConnection, relay: RepoRelay, repo: Repo, there: set[str]
-    ) -> tuple[str, str]:
-        """Publishes the events that the relay lacks, and adds them to `there`.
+        self,
+        connection: NostrConnection,
+        relay: RepoRelay,
+        repo: Repo,
+        there: set[str],
+        refused: dict[str, _Refusal],
+    ) -> str:
+        """Publishes the events that the relay lacks, and adds them to `there` or to `refused`.
 
-        Returns the reasons of a refusal and of a fault of the relay, or "". After a fault, the next call tries again.
+        Returns the reason of the relay's fault or latest refusal, or "". After a fault, the next call tries again.
         """
-        refusal = fault = ""
+        fault = ""
         notes = await asyncio.to_thread(self._repos.notes, repo)
         await asyncio.to_thread(notes.add_places, load_note_author(self._node.store.root, self._node.key))
         ours = await asyncio.to_thread(notes.all)
         copied = set(originals(ours).values())
         ours = [note for note in ours if note.id not in copied]
-        for note in [*ours, *await asyncio.to_thread(self._shadows, repo, relay, ours, there)]:
+        ours += await asyncio.to_thread(self._shadows, repo, relay, ours, there)
+        lacking = {note.id: note for note in ours if note.id not in there}
+        for identity in refused.keys() - lacking.keys():
+            del refused[identity]
+        new = [each for each in lacking if each not in refused]
+        due = [each for each in refused if refused[each].until_s <= self._node.now()]
+        for identity in [*new, *sorted(due, key=lambda each: refused[each].until_s)]:
             if await asyncio.to_thread(self._repos.access.readers, repo.id):
-                return "", ""  # it became private meanwhile
-            if note.id not in there:
-                sent = await self._as_newest(connection, note) if note.kind == BRANCHES else note
-                reason = await connection.publish(sent)
-                if reason.startswith(FAULT):
-                    fault = reason
-                else:
-                    refusal = reason or refusal
-                    there.add(note.id)
-        return refusal, fault
+                return ""  # it became private meanwhile
+            note = lacking[identity]
+            sent = await self._as_newest(connection, note) if note.kind == BRANCHES else note
+            reason = await connection.publish(sent)
+            if reason.startswith(FAULT):
+                fault = reason
+            elif reason:
+                refused[identity] = _Refusal(self._node.now() + REFUSED_S, reason)
+            else:
+                refused.pop(identity, None)
+                there.add(identity)
+        return fault or (max(refused.values()).reason if refused else "")
 
     async def _as_newest(self, connection: NostrConnection, note: Note) -> Note:
         """Dates the branches after those that this node published before, since a relay keeps only the newest.
