@@ -181,7 +181,7 @@ class RepoLayer:
                 "addresses": [str(address) for address in node.addresses],
                 "type": node.node_type,
                 "neighbour": node.key in neighbours,
-                "stale": now - node.updated_at > stale_s,
+                "stale": node.key not in neighbours and now - node.updated_at > stale_s,
             }
             for node in self.p2p.nodes()
         ]
