@@ -62,7 +62,7 @@ PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
 NO_SYNC = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF})
 ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})  # after other errors, a path may still exist
 # Not ESTALE, which NFS reports for a removed file.
-_DISK_FAILURES = frozenset({errno.EIO, errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTDOWN})
+DISK_FAILURES = frozenset({errno.EIO, errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTDOWN})
 # How a file system refuses links or modes if it has none. rclone reports EIO.
 UNSUPPORTED = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EIO})
 _NO_LINK = UNSUPPORTED | {errno.EMLINK, errno.EXDEV, errno.EINVAL}
@@ -88,6 +88,27 @@ class map_os_errors:  # noqa: N801 - used like a function; a generator would tak
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, OSError):
             raise mapped_error(error, self._what) from error
+
+
+class optional_file:  # noqa: N801 - as `map_os_errors`
+    """Suppresses an `OSError`, such as that of a missing file, unless the file may be intact and usable later.
+
+    Raises:
+        StoreError: the disk fails, or the process lacks descriptors or memory.
+    """
+
+    __slots__ = ("_path",)
+
+    def __init__(self, path: Path | str) -> None:
+        self._path = path
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if isinstance(error, OSError) and (error.errno in DISK_FAILURES or shortage(error)):
+            raise mapped_error(error, f"cannot use {str(self._path)!r}") from error
+        return isinstance(error, OSError)
 
 
 def mapped_error(error: OSError, what: str) -> MegalfsError:
@@ -492,33 +513,19 @@ def write_json(path: Path, document: dict[str, Json], *, durable: bool = False) 
     write_atomic(path, (json.dumps(document) + "\n").encode("ascii"), durable=durable)
 
 
-def read_sidecar(path: Path) -> bytes | None:
-    """The bytes of a small file; None if it is missing, too long, or closed to this user.
-
-    Raises:
-        StoreError: the disk fails, or the process lacks descriptors or memory.
-    """
-    try:
-        return path.read_bytes() if path.stat().st_size <= SIDECAR_BYTES_MAX else None
-    except OSError as error:
-        if error.errno in _DISK_FAILURES or shortage(error):
-            raise mapped_error(error, f"cannot read {str(path)!r}") from error
-        return None
-
-
 def read_json(path: Path) -> dict[str, Json] | None:
-    """As `read_sidecar`, for a JSON object. Also returns None for a damaged file."""
-    try:
-        document = json.loads(read_sidecar(path) or b"null")
-    except (ValueError, RecursionError):
-        return None
-    return cast("dict[str, Json]", document) if isinstance(document, dict) else None
+    """The JSON object in `path`; None if the file is missing or damaged. Raises as `optional_file` does."""
+    with optional_file(path), contextlib.suppress(ValueError, RecursionError):
+        if path.stat().st_size <= SIDECAR_BYTES_MAX:
+            document = json.loads(path.read_bytes())
+            return cast("dict[str, Json]", document) if isinstance(document, dict) else None
+    return None
 
 
 def entries(directory: Path) -> list[Path]:
-    """The sorted entries of a directory, if it exists. Raises OSError; `Path.glob` hides that since Python 3.12."""
+    """The visible entries of a directory in order, if it exists. Raises OSError, which `Path.glob` would hide."""
     with contextlib.suppress(FileNotFoundError):
-        return sorted(directory.iterdir())
+        return sorted(path for path in directory.iterdir() if not path.name.startswith("."))
     return []
 
 

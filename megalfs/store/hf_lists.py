@@ -17,7 +17,7 @@ from msgspec import Struct
 from megalfs.core.hf import CachedCommit, HfRepo, is_commit
 from megalfs.core.pathrules import work_tree_fault
 from megalfs.errors import MegalfsError
-from megalfs.store.files import exists, write_atomic
+from megalfs.store.files import exists, optional_file, write_atomic
 from megalfs.store.hf_cache import LOCAL_TREES
 from megalfs.store.hf_directory import NOTES
 from megalfs.store.hf_found import is_folder
@@ -73,7 +73,7 @@ def _list_of_branch(root: Path, directory: Path, commit: str) -> Path | None:
 
 
 def _read(path: Path) -> _Record | None:
-    with suppress(OSError, msgspec.MsgspecError, MegalfsError):
+    with optional_file(path), suppress(msgspec.MsgspecError, MegalfsError):
         return msgspec.msgpack.decode(path.read_bytes(), type=_Record)
     return None
 

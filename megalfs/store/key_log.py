@@ -12,11 +12,10 @@ import os
 import re
 import threading
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
-from megalfs.store.files import sync_later
+from megalfs.store.files import optional_file, sync_later
 from megalfs.store.stamp import Stamp
 
 LOGS_MAX = 16  # in memory
@@ -34,8 +33,8 @@ class KeyLog:
         self._last = 0, b""  # the offset and the bytes of the last entry that was read
 
     def read(self) -> Mapping[str, str]:
-        """The current entries. Other threads may change the result."""
-        with self._lock, suppress(OSError):
+        """The current entries. Other threads may change the result. Raises StoreError if the disk fails."""
+        with self._lock, optional_file(self._path):
             try:
                 if (stamp := Stamp.of(self._path.stat())) != self._stamp:
                     self._read_news()
@@ -45,7 +44,7 @@ class KeyLog:
         return self._words
 
     def put(self, key: str, word: str) -> None:
-        """Appends an entry, unless it would change nothing. Raises OSError."""
+        """Appends an entry, unless it would change nothing. Raises OSError or StoreError."""
         entry = f"\n{key} {word};".encode()
         assert _ENTRY.fullmatch(entry)
         if self.read().get(key, "") != word:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from megalfs.core.names import SignedName
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import MegalfsError
-from megalfs.store.files import map_os_errors, sync_later, write_atomic
+from megalfs.store.files import map_os_errors, optional_file, sync_later, write_atomic
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -46,10 +46,9 @@ def remember_name(root: Root, signed: SignedName) -> None:
 
 def read_history(root: Root, name: str) -> list[SignedName]:
     """The stored records of a name, oldest first. Damaged records are skipped."""
-    try:
-        lines = _history(root, name).read_bytes().splitlines()
-    except OSError:
-        return []
+    lines = []
+    with optional_file(path := _history(root, name)):
+        lines = path.read_bytes().splitlines()
     found = {}
     for line in lines:
         try:

@@ -15,7 +15,17 @@ from typing import TYPE_CHECKING
 
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import map_os_errors, one_spelling, read_json, real_path, write_atomic, write_json
+from megalfs.store.files import (
+    DISK_FAILURES,
+    entries,
+    map_os_errors,
+    one_spelling,
+    optional_file,
+    read_json,
+    real_path,
+    write_atomic,
+    write_json,
+)
 from megalfs.store.key_log import key_log
 from megalfs.store.mounts import is_gone
 from megalfs.store.record_log import LOGGED_BYTES_MAX
@@ -61,7 +71,7 @@ def unpublished_paths(root: Root) -> frozenset[str]:
     """
     paths = set()
     with map_os_errors("cannot read the list of unpublished files"):
-        for mark in (root.host / _UNPUBLISHED).glob("[!.]*"):
+        for mark in entries(root.host / _UNPUBLISHED):
             with suppress(FileNotFoundError):
                 paths.add(os.fsdecode(mark.read_bytes()))
     resolved = cache(os.path.realpath)
@@ -108,7 +118,7 @@ def begun_versions(root: Root, directory: Path) -> list[Oid]:
 
 def all_begun_versions(root: Root) -> set[Oid]:
     """The `begun_versions` of all existing directories. The next pull reads them to remove the files that it drops."""
-    notes = filter(None, map(read_json, (root.host / "trees").glob("*.json")))
+    notes = filter(None, map(read_json, entries(root.host / "trees")))
     return {oid for note in notes if not is_gone(str(note.get("path"))) for oid in _trees_in(note)}
 
 
@@ -141,10 +151,16 @@ def move_found(root: Root, path: Path) -> None:
 
 
 def note_found(root: Root, path: Path) -> None:
-    """Notes that a file was there before megalfs. The note also covers later files that its user puts at the path."""
-    real = real_path(path)
+    """Notes that a file was there before megalfs. The note also covers later files that its user puts at the path.
+
+    Raises:
+        StoreError: the root's disk fails. `rm` would delete a file that is recorded without its note.
+    """
+    real, stamp = real_path(path), None
     with suppress(MegalfsError, OSError):
-        if (stamp := stamp_of(real)) is not None and stamp.size <= LOGGED_BYTES_MAX:
+        stamp = stamp_of(real)
+    with optional_file(root.host / _FOUND):
+        if stamp is not None and stamp.size <= LOGGED_BYTES_MAX:
             key_log(root.host, _FOUND_LOG).put(_mark_name(real), _ANY_INODE)
         else:
             _write_note(root, _mark_name(real), _ANY_INODE)
@@ -194,19 +210,21 @@ def unpack_found_log(root: Root) -> None:
 
 
 def _inode(path: Path) -> str:
-    with suppress(OSError):
+    """Empty for a missing file. If the disk fails, the file may have any inode."""
+    try:
         return str(path.stat().st_ino)
-    return ""
+    except OSError as error:
+        return _ANY_INODE if error.errno in DISK_FAILURES else ""
 
 
 def _covers(inodes: set[str], path: Path) -> bool:
-    return bool(inode := _inode(path)) and not inodes.isdisjoint({_ANY_INODE, inode})
+    return bool(inode := _inode(path)) and (inode in inodes or _ANY_INODE in {inode, *inodes})
 
 
 def _notes_of(root: Root, path: Path) -> dict[str, set[str]]:
     """The inodes in the notes of a path, by name. Its directory may have been moved and linked back since."""
     logged = key_log(root.host, _FOUND_LOG).read()
-    if not logged and not os.access(f"{root.host}/{_FOUND}", os.F_OK):  # this runs for each of many files
+    if not logged and not _has_notes(root):  # this runs for each of many files
         return {}
     names = {_mark_name(path.absolute()), _mark_name(real_path(path))}
     return {
@@ -214,8 +232,14 @@ def _notes_of(root: Root, path: Path) -> dict[str, set[str]]:
     }
 
 
+def _has_notes(root: Root) -> bool:
+    with optional_file(path := f"{root.host}/{_FOUND}"):
+        return bool(os.lstat(path))
+    return False
+
+
 def _read_note(root: Root, name: str) -> str:
-    with suppress(OSError), open(f"{root.host}/{_FOUND}/{name}", encoding="latin-1") as note:  # noqa: PTH123
+    with optional_file(path := f"{root.host}/{_FOUND}/{name}"), open(path, encoding="latin-1") as note:  # noqa: PTH123
         return note.read().partition(":")[2].strip() or _ANY_INODE
     return ""
 

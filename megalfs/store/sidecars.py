@@ -26,8 +26,8 @@ from megalfs.store.files import (
     fsync_dir,
     has_bytes,
     map_os_errors,
+    optional_file,
     read_json,
-    read_sidecar,
     sync_later,
     write_atomic,
     write_json,
@@ -211,7 +211,9 @@ class Sidecars:
 
     def names(self) -> Iterator[bytes]:
         """The bytes of every name record; the reader checks them."""
-        return filter(None, map(read_sidecar, _hex_entries(self._root.names)))
+        for path in _hex_entries(self._root.names):
+            with optional_file(path):
+                yield path.read_bytes()
 
 
 def _hex_entries(directory: Path) -> list[Path]:

@@ -1,22 +1,32 @@
 """A root on a disk that fails single calls, as a soft NFS mount does. An unreadable record is not a missing one."""
 
+import builtins
 import errno
 import os
 import sqlite3
 from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
+from unittest.mock import MagicMock
 
 import pytest
+from hub_nodes import oid_of
 
 from megalfs.core.signing import SigningKey
-from megalfs.errors import BusyError, StoreError
+from megalfs.errors import BusyError, MegalfsError, StoreError
+from megalfs.git.lfs.trackers import RepositoryTrackers
+from megalfs.git.lfs.unsynced import Unsynced
 from megalfs.store.blobs import Store
+from megalfs.store.hf_found import take_up_found
+from megalfs.store.hf_lists import _LISTS, sweep_lists
+from megalfs.store.naming import known_records
+from megalfs.store.path_marks import is_found, mark_unpublished, note_found
 from megalfs.store.publishing import publish_link
 from megalfs.store.repos import Repos
 from megalfs.store.root import Root
 
 KEY = SigningKey(bytes(32)).public
+READS = (Path, "open"), (builtins, "open"), (os, "open"), (os, "listdir"), (os, "scandir")
 
 
 @pytest.fixture
@@ -28,7 +38,7 @@ def store(tmp_path):
 
 
 @contextmanager
-def unreadable(pattern, code=errno.EIO):
+def unreadable(pattern, code=errno.EIO, calls=READS):
     def failing(call):
         def checked(path, *args, **kwargs):
             if not isinstance(path, int) and Path(path).match(pattern):
@@ -38,7 +48,7 @@ def unreadable(pattern, code=errno.EIO):
         return checked
 
     with pytest.MonkeyPatch.context() as patch:
-        for owner, name in ((Path, "read_bytes"), (os, "listdir"), (os, "scandir"), (os, "open")):
+        for owner, name in calls:
             patch.setattr(owner, name, failing(getattr(owner, name)))
         yield
 
@@ -51,6 +61,57 @@ def test_a_repair_keeps_the_index_if_it_cannot_read_a_record(store, pattern, cod
         store.repair()
     assert store.blobs() == before
     assert store.repair() == 1
+
+
+@pytest.mark.parametrize(("size", "pattern"), [(1, "found-1.log"), (20 << 20, "found/*")])
+def test_a_found_file_stays_the_users(store, tmp_path, size, pattern):
+    (path := tmp_path / "weights").write_bytes(bytes(size))
+    note_found(store.root, path)
+    with unreadable(pattern), pytest.raises(StoreError, match="input/output error"):
+        is_found(store.root, path)
+    with unreadable("weights", calls=[(Path, "stat")]):
+        assert is_found(store.root, path)
+
+
+def test_a_found_file_is_not_recorded_without_its_note(store, tmp_path):
+    (path := tmp_path / "weights").write_bytes(b"weights")
+    with unreadable("found-1.log"), pytest.raises(StoreError):
+        take_up_found(store, path, oid_of(b"weights"), is_shared=True)
+    assert take_up_found(store, path, oid_of(b"weights"), is_shared=True)
+    assert is_found(store.root, path)
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.EACCES])
+def test_an_unpublished_file_is_not_published_with_its_directory(store, tmp_path, code):
+    (secret := tmp_path / "data/secret").parent.mkdir()
+    secret.write_text("secret")
+    mark_unpublished(store.root, secret)
+    with unreadable("unpublished", code), pytest.raises(MegalfsError, match="list of unpublished"):
+        publish_link(store, secret.parent)
+    assert store.oid_at(secret) is None
+
+
+def test_gc_keeps_a_models_list_that_it_cannot_read(tmp_path):
+    (path := tmp_path / _LISTS / "list").parent.mkdir(parents=True)
+    path.touch()
+    with unreadable("list"), pytest.raises(StoreError):
+        sweep_lists(tmp_path)
+    assert path.exists()
+
+
+def test_a_name_does_not_seem_to_have_no_history(store):
+    with unreadable("name-history/*"), pytest.raises(StoreError):
+        known_records(store, "model")
+
+
+def test_a_node_does_not_replace_lfs_lists_that_it_cannot_read(store, tmp_path):
+    (path := tmp_path / "trackers.json").write_text("{}")
+    trackers = RepositoryTrackers(MagicMock(), tmp_path)
+    for read in (Unsynced(store, tmp_path).withdraw, trackers.restore):
+        with unreadable("*.json"), pytest.raises(StoreError):
+            read()
+    trackers.save()
+    assert path.read_text() == "{}"
 
 
 def test_an_unreadable_root_is_not_reported_as_missing(store):

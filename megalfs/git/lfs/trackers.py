@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from megalfs.errors import UsageError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import write_atomic
+from megalfs.store.files import optional_file, write_atomic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -41,6 +41,7 @@ class RepositoryTrackers:
         self._saving = threading.Lock()
         self._noting = threading.Lock()
         self._noted = 0
+        self._is_partial = False  # `restore` has failed, so `save` would lose entries
         # A key is a `_whole_name`, or a `_last_part` for clients that push to this node under another URL.
         self._repositories: dict[str, list[str]] = {}
 
@@ -86,10 +87,12 @@ class RepositoryTrackers:
 
     def restore(self) -> None:
         """Loads the announcements from before the last stop, so that they are repeated."""
+        self._is_partial = True
         for path in (self._path, self._news):
-            with suppress(OSError):
+            with optional_file(path):
                 for line in path.read_bytes().splitlines():
                     self._load(line)
+        self._is_partial = False
         self._node.announcer.wake()
 
     def _load(self, line: bytes) -> None:
@@ -105,6 +108,8 @@ class RepositoryTrackers:
 
     def save(self) -> None:
         """Writes what `restore` reads. Blocks."""
+        if self._is_partial:
+            return
         with self._saving, suppress(OSError):
             noted, scoped = self._noted, list(self._node.announcer.scoped.items())
             write_atomic(self._path, _line({url: list(oids) for url, oids in scoped}, self._repositories))

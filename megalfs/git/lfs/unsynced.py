@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.errors import UsageError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import fsync_dir, map_os_errors, sync_or_remove, write_atomic
+from megalfs.store.files import fsync_dir, map_os_errors, optional_file, sync_or_remove, write_atomic
 
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
@@ -63,7 +63,7 @@ class Unsynced:
     def withdraw(self) -> list[Oid]:
         """Stops offering the objects that an earlier node left on the list, and returns them for `recheck`."""
         found = []
-        with suppress(OSError, ValueError, UsageError):
+        with optional_file(self._path), suppress(ValueError, UsageError):
             for name, path in json.loads(self._path.read_bytes()).items():
                 oid = Oid.parse(name)
                 self._store.withdraw(oid, Path(path))

@@ -478,7 +478,7 @@ class Others:
     def note_small(self, repo: HfRepo, git_id: str, oid: Oid) -> None:
         """Records the oid of a small file outside the caches. The pulled or kept file then supplies its bytes."""
         if is_commit(git_id):
-            with suppress(OSError):
+            with suppress(OSError, MegalfsError):
                 key_log(self.directory / repo.folder, _OIDS_LOG).put(git_id, str(oid))
 
 
