@@ -232,11 +232,12 @@ class P2p:
         return [*heard.values(), *(node for node in self._repos.nodes.all() if node.key not in heard)]
 
     def addresses_of(self, key: NodeKey) -> tuple[HostPort, ...]:
-        """A key's addresses in order: those from the user, those from gossip, and the last that answered."""
+        """A key's addresses in order: those from the settings and from gossip, the last that answered, a saved one."""
         named = [each.address for each in self.options.bootstrap if each.key == key]
         known = next((node.addresses for node in self.nodes() if node.key == key), ())
         reached = filter(None, [self._reached.get(key)])
-        return tuple(dict.fromkeys([*named, *known, *reached]))
+        saved = self._repos.nodes.find(key)  # `name set` may have put an address first
+        return tuple(dict.fromkeys([*named, *known, *reached, *(saved.addresses[:1] if saved else ())]))
 
     async def open(
         self,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from helpers_p2p import P2pNode
 from msgspec.structs import replace
 from processes import Megalfs
 
@@ -24,3 +25,13 @@ def test_a_node_known_by_gossip_gets_the_new_address(megalfs: Megalfs) -> None:
         for _ in range(2):
             megalfs.ok("name", "set", "ann", f"{heard.key}@{new}")
             assert repos.nodes.find(heard.key) == replace(heard, addresses=(new, old))
+
+
+def test_a_running_node_dials_the_new_address(tmp_path) -> None:
+    with closing(P2pNode(tmp_path / "ann")) as ann, closing(P2pNode(tmp_path / "eve")) as eve:
+        ann.share(work := ann.repository(commits=1))
+        eve.start("--bootstrap-node", ann.start().bootstrap).until("tiny", here=True)
+        ann.stop()
+        commit = ann.commit(work, "more", "text")
+        eve.megalfs.ok("name", "set", "ann", ann.start().bootstrap)
+        assert commit in eve.git("ls-remote", "p2p://ann/tiny").out
