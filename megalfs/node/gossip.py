@@ -284,7 +284,7 @@ class GossipDriver:
     def _wanted(self) -> list[NodeKey]:
         """The nodes to dial: always the bootstrap nodes, and others while there are too few neighbours."""
         wanted = [key for key in self._bootstrap if key not in self._neighbours]
-        few = NEIGHBOURS_WANTED - len(self._neighbours) - len(self._dialling)
+        few = NEIGHBOURS_WANTED - len({*self._neighbours, *self._dialling})  # a dialled neighbour is in both
         others = [each.key for each in self.gossip.known("node") if each.key not in self._neighbours]
         self._rng.shuffle(others)
         wanted += others[: max(0, few)] if self._is_curious else []

@@ -232,12 +232,13 @@ class P2p:
         return [*heard.values(), *(node for node in self._repos.nodes.all() if node.key not in heard)]
 
     def addresses_of(self, key: NodeKey) -> tuple[HostPort, ...]:
-        """A key's addresses in order: those from the settings and from gossip, the last that answered, a saved one."""
+        """A key's addresses in order. Only the first few are dialled, so the best of each source precedes the rest."""
         named = [each.address for each in self.options.bootstrap if each.key == key]
         known = next((node.addresses for node in self.nodes() if node.key == key), ())
         reached = filter(None, [self._reached.get(key)])
         saved = self._repos.nodes.find(key)  # `name set` may have put an address first
-        return tuple(dict.fromkeys([*named, *known, *reached, *(saved.addresses[:1] if saved else ())]))
+        preferred = saved.addresses[:1] if saved else ()
+        return tuple(dict.fromkeys([*named, *known[:1], *reached, *preferred, *known]))
 
     async def open(
         self,
