@@ -205,11 +205,19 @@ class Lan:
 
     async def _rejoin(self) -> None:
         await self._leave()
-        self._there.clear()
+        before, self._there = list(self._there), {}
         if self._announced is not None:
             await self._announce()
         if self._found is not None:
             await self._browse()
+            self._tasks.start(self._lose_silent(before))
+
+    async def _lose_silent(self, names: Sequence[str]) -> None:
+        """Reports the nodes that do not answer after a rejoin. The others stay in use meanwhile."""
+        await asyncio.sleep(FIRST_ANSWER_S + DELAYED_S)
+        for name in names:
+            if name not in self._there and self._lost is not None:
+                self._lost(name.removesuffix(f".{SERVICE}"))
 
     async def _open(self) -> AsyncZeroconf:
         if self._zeroconf is None:

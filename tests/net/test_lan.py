@@ -156,3 +156,22 @@ def test_unknown_and_unresolved_nodes_are_asked_again(monkeypatch: pytest.Monkey
     assert pauses[-1] == 600
     [packet] = zeroconf.async_send.call_args.args[0].packets()
     assert [each.alias for each in DNSIncoming(packet).answers()] == names[:1]
+
+
+def test_the_nodes_of_a_former_network_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    lan, lost = Lan("127.0.0.1"), list[str]()
+    answers = [["stays"], ["stays", "leaves"]]
+
+    async def answer() -> None:
+        lan._there |= {f"{name}.{SERVICE}": Mock() for name in answers.pop()}
+
+    async def move() -> None:
+        await lan.browse(Mock(), lost.append)
+        await lan._rejoin()
+        await lan._tasks.join()
+
+    monkeypatch.setattr("asyncio.sleep", AsyncMock())
+    monkeypatch.setattr(lan, "_browse", answer)
+    monkeypatch.setattr(lan, "_follow", Mock())
+    asyncio.run(move())
+    assert lost == ["leaves"]
