@@ -140,7 +140,7 @@ class SharedObjects:
 
     def _shows(self, repo: Repo, name: str) -> bool:
         with suppress(MegalfsError):  # another repository may have the object
-            check_present(repo)
+            check_present(repo, self._repos)
             if has_objects(Path(repo.path), [name]):
                 return name in self._list_of(repo)  # a list may take a minute
         return False

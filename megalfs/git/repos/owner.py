@@ -30,6 +30,7 @@ from megalfs.git.repos.shared import (
     damage_text,
     head_of,
     keep_head,
+    keep_mark,
     not_copied,
     place_to_clone,
     refs_under_patches,
@@ -58,7 +59,7 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
 
     Raises:
         BusyError: its refs keep changing.
-        NotFoundError: the user has removed it meanwhile.
+        NotFoundError: the user has removed it meanwhile, or another repository is at its path.
         PolicyError: as `check_persona`.
         StoreError: git or the disk failed.
     """
@@ -89,6 +90,7 @@ def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
     git_dir = Path(repo.path)
     now = int(time.time())  # noqa: TID251 - a record's dates are read on other machines
     found = snapshot(git_dir, last.refs if last else None)
+    keep_mark(repos, repo)
     for name in found.damaged:
         log.warning("%s: %s", repo.name, damage_text(name, found.refs, git_dir))
     place = place_to_clone(git_dir)
@@ -139,6 +141,10 @@ def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
     private = store.root.load_or_create_key()
     signed = SignedState.sign(private, state)
     repos.states.put(signed)
+    if last is not None and last.refs and not state.refs:
+        name = last.branch if last.branch in last.refs else min(last.refs)
+        text = "%s has no branches or tags left, so copies delete theirs; %s was at %s"
+        log.warning(text, repo.name, name, last.refs[name])
     repos.note_published(state)
     repos.set_copy(repo.id, git_dir, found.refs)
     delete_past_bundles(store, repos, repo.id)
@@ -213,6 +219,7 @@ def _bundle(
             found = after
             continue
         after = snapshot(git_dir, signed)
+        keep_mark(repos, repo)  # it may have been replaced meanwhile
         if after == found:
             if has_new:
                 blob = publish(store, path, is_signed=True)

@@ -113,7 +113,7 @@ class PatchKeeper:
         if await asyncio.to_thread(self._repos.notes(row).add_places, author):
             self._noted()
         if row.path:
-            await asyncio.to_thread(check_present, row)
+            await asyncio.to_thread(check_present, row, self._repos)
         items = await asyncio.to_thread(self._patches, row)
         if await asyncio.to_thread(self._close_merged, row, items):
             self._noted()
@@ -243,7 +243,7 @@ class PatchKeeper:
                 or not await for_asker(self._repos.access.may_read, stream.peer, repo)
             ):
                 raise NotFoundError(f"no patches of {repo} are kept here")
-            await for_asker(check_present, row)
+            await for_asker(check_present, row, self._repos)
         except MegalfsError as error:
             await stream.refuse(error)
             return

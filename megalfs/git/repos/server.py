@@ -180,7 +180,7 @@ class GitServing:
             MegalfsError: its disk hangs or fails.
         """
         check_git()
-        check_present(repo)
+        check_present(repo, self._repos)
         path, copies = Path(repo.path), self._repos.directory
         if path.is_relative_to(copies):  # the root may be behind a symlink
             path = copies.resolve() / path.relative_to(copies)

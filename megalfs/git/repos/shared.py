@@ -33,6 +33,7 @@ from megalfs.store.repos import Repo, Repos
 DEFAULT_BRANCH = "refs/heads/main"
 ROOT_KEY = "megalfs.root"
 _SHARED_HEAD = "megalfs"  # in the .git of a work tree
+_TIPS_COMPARED_MAX = 1000  # they must fit a command line
 PATCHES = "refs/patches/"
 _PATCH = rb"refs/patches/[0-9a-f]{7,64}"  # StGit and guilt keep private work in refs/patches/BRANCH/NAME
 _SHOWN = re.compile(rb"HEAD|refs/(heads|tags)/.*|" + _PATCH)  # as `serving_settings` of server.py
@@ -64,7 +65,8 @@ def add_repository(
         readers_if_new: like `readers`, but used only if the repository is not shared yet.
 
     Raises:
-        NotFoundError: the directory does not exist, or git is missing or too old.
+        NotFoundError: the directory does not exist, or git is missing or too old. With `readers_if_new`, also if
+            another repository has replaced a shared one.
         UsageError: the repository is incomplete or has no commit, or the name or description is invalid.
         BusyError: another repository here has that name, or that id.
     """
@@ -72,6 +74,8 @@ def add_repository(
     check_description(description)
     git_dir = git_dir_of(path)
     known = repos.at(git_dir)
+    if known and readers_if_new is not None:  # an unrelated repository must not inherit the readers
+        check_present(known, repos)
     root = known.root if known else _root_of(git_dir)
     repo_id = RepoId.of(root, own)
     same = repos.find(repo_id)
@@ -98,6 +102,7 @@ def add_repository(
     if place_to_clone(git_dir) == git_dir:
         keep_head(git_dir, snapshot(git_dir).branch)
     repos.add(repo)
+    _set_mark(repo)
     repos.set_gone(repo.id, is_gone=False)
     if writers:
         repos.access.set_writers(repo.id, [*repos.access.writers(repo.id), *writers])
@@ -124,9 +129,14 @@ def snapshot(git_dir: Path, signed: Mapping[str, str] | None = None) -> SharedRe
     Args:
         signed: the refs of the last state. git omits a ref whose file is damaged or unreadable, or lists its older
             packed value. Copies would then lose commits, so such a ref keeps its signed value.
+
+    Raises:
+        StoreError: git fails, or has lost signed refs in a damaged reftable.
     """
     refs, damaged = shared_refs(git_dir), []
     signed = signed or {}
+    if signed.keys() - refs.keys() and _lost_reftable(git_dir):
+        raise StoreError("git cannot read the reftable; copies keep the last signed branches and tags")
     new = {name.lower() for name in refs.keys() - signed.keys()}  # a file system may ignore case
     for name, before in signed.items():
         may_be_missed = refs.get(name) != before and name.lower() not in new
@@ -149,6 +159,17 @@ def _lost_packed_refs(git_dir: Path) -> bool:
     with map_os_errors("cannot read packed-refs"), suppress(FileNotFoundError):
         return (git_dir / "packed-refs").stat().st_size == 0
     return False
+
+
+def _lost_reftable(git_dir: Path) -> bool:
+    """Whether a reftable lacks even HEAD. git then lists no refs, and reports no error."""
+    if not os.path.isfile(git_dir / "refs" / "heads"):  # noqa: PTH113 - raises no errors
+        return False
+    for words in (("symbolic-ref",), ("rev-parse", "--verify")):
+        with suppress(StoreError):
+            run_git(git_dir, *words, "HEAD")
+            return False
+    return True
 
 
 def _loose_ref(path: Path) -> str | None:
@@ -251,15 +272,60 @@ def refs_stamp(git_dir: Path) -> tuple[tuple[str, int | str], ...]:
     return tuple(sorted(found))
 
 
-def check_present(repo: Repo) -> None:
-    """Raises a MegalfsError if a repository is gone, or if its disk hangs or fails. Peers may see the text. Blocks."""
+def check_present(repo: Repo, repos: Repos | None = None) -> None:
+    """Raises a MegalfsError if a repository is gone or replaced, or its disk fails. Peers may see the text. Blocks.
+
+    Args:
+        repos: lets a new clone pass by its signed commits, before `keep_mark` has seen it.
+    """
 
     def check() -> None:
         with using(repo.path, name=repo.name):
             if not exists(Path(repo.path, "HEAD")):
                 raise NotFoundError(f"the repository {repo.name!r} is no longer at its path")
+            if not (repo.is_external or exists(_mark(repo))):
+                _check_related(repo, repos)
 
     watched(check)
+
+
+def keep_mark(repos: Repos, repo: Repo) -> None:
+    """Marks a new clone at the path of our repository. Raises NotFoundError if the repository there is unrelated."""
+    if not exists(_mark(repo)):
+        _check_related(repo, repos)
+        _set_mark(repo)
+
+
+def _mark(repo: Repo) -> Path:
+    """An empty file that tells a rewritten history from another repository. Their commits look equally unrelated."""
+    return Path(repo.path, f"megalfs-shared-{repo.root}")
+
+
+def _set_mark(repo: Repo) -> None:
+    with suppress(OSError):  # the history still identifies it
+        _mark(repo).touch()
+
+
+def _check_related(repo: Repo, repos: Repos | None) -> None:
+    """Raises NotFoundError unless a repository without a mark continues the shared history."""
+    git_dir = Path(repo.path)
+    if not os.access(git_dir, os.W_OK):  # it can have no mark, so a rewritten history would stay refused
+        return
+    with suppress(StoreError):
+        if run_git(git_dir, "config", "--local", "--get", ROOT_KEY).strip() == repo.root.encode():
+            return
+    known = [repo.root, *(repos.refs(repo.id).values() if repos else ())]
+    with suppress(OSError):  # git filter-repo asks for a new clone, and may change every commit
+        if set((git_dir / "filter-repo" / "commit-map").read_text("latin-1").split()).intersection(known):
+            return
+    asked = "".join(f"{oid}^{{commit}}\n" for oid in known[:_TIPS_COMPARED_MAX]).encode()
+    found = run_git(git_dir, "cat-file", "--batch-check=%(objectname)", stdin=asked).decode().splitlines()
+    words = [f"--contains={oid}" for oid in found if " " not in oid]
+    if not (words and run_git(git_dir, "for-each-ref", "--count=1", *words, "refs/heads", "refs/tags")):
+        raise NotFoundError(
+            f"the repository {repo.name!r} is no longer at its path: one without its history has replaced it;"
+            " its owner can restore it, or share the new one with megalfs repo add"
+        )
 
 
 def has_updates(repos: Repos, repo: Repo) -> bool:
@@ -269,7 +335,7 @@ def has_updates(repos: Repos, repo: Repo) -> bool:
         MegalfsError: our own repository cannot be read.
     """
     if not repo.is_external:
-        check_present(repo)
+        check_present(repo, repos)
         signed = repos.refs(repo.id)
         if shared_refs(Path(repo.path)) == signed:
             return False

@@ -181,7 +181,7 @@ class RepoSync:
             self._stamps[repo.id] = stamp
 
     async def _publish(self, repo: Repo) -> None:
-        await asyncio.to_thread(check_present, repo)
+        await asyncio.to_thread(check_present, repo, self._repos)
         async with self._lock(repo.id):
             await asyncio.to_thread(self._restrict_to_allow_keys, repo)
             signed = await asyncio.to_thread(publish_repository, self._node.store, self._repos, repo)

@@ -1,6 +1,7 @@
 """git omits refs that a power cut has emptied, or that a disk fails to read. Copies must keep their commits."""
 
 import errno
+import shutil
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,11 +12,11 @@ from msgspec.structs import replace
 from processes import wait_until
 
 from megalfs.core.node_key import NodeKey
-from megalfs.errors import StoreError
+from megalfs.errors import NotFoundError, StoreError
 from megalfs.git.repos import shared
 from megalfs.git.repos.bundles import apply_bundles, make_mirror
 from megalfs.git.repos.owner import publish_repository
-from megalfs.git.repos.shared import add_repository, has_updates, shared_refs
+from megalfs.git.repos.shared import add_repository, check_present, has_updates, shared_refs
 from megalfs.store.blobs import Store
 from megalfs.store.repos import Repos
 from megalfs.store.root import Root
@@ -147,3 +148,35 @@ def test_a_node_repairs_its_copy_while_the_owner_is_away(tmp_path, names):
         eve.start()
         wait_until(lambda: f"{ann.head(work)}\tHEAD" in eve.git("ls-remote", copy, ok=False).out, "repaired")
         assert shared_refs(copy) == shared_refs(work / ".git")
+
+
+def test_another_repository_at_the_path_is_shared_only_on_request(ann):
+    shutil.rmtree(ann.work / ".git")
+    ann.user.git("init", "-b", "secret", cwd=ann.work)
+    with pytest.raises(NotFoundError, match="replaced"):
+        ann.sign()
+    ann.user.commit(ann.work, "secret", "text")
+    for use in (
+        lambda: add_repository(ann.repos, ann.repo.creator, ann.work, readers_if_new=[]),  # an invitation
+        lambda: check_present(ann.repo),
+        lambda: has_updates(ann.repos, ann.repo),
+        ann.sign,
+    ):
+        with pytest.raises(NotFoundError, match="replaced"):
+            use()
+    add_repository(ann.repos, ann.repo.creator, ann.work)
+    assert set(ann.sign().refs) == {"refs/heads/secret"}
+
+
+def test_a_new_clone_and_a_rewritten_history_stay_shared(ann, caplog):
+    def git(*argv):
+        return ann.user.git(*argv, cwd=ann.work).out.strip()
+
+    for number in range(2):  # the second clone lacks the first commit
+        ann.user.git("clone", "--no-tags", ann.work.rename(f"{ann.work}{number}"), ann.work)
+        ann.sign()
+        git("reset", commit := git("commit-tree", "-m", number, "HEAD^{tree}"))
+        assert ann.sign().refs == {"refs/heads/main": commit}
+    git("update-ref", "-d", "refs/heads/main")
+    assert not ann.sign().refs
+    assert commit in caplog.text

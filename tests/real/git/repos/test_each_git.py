@@ -9,6 +9,10 @@ import pytest
 from git.repos import test_any_repository
 from git.repos.test_any_repository import *  # noqa: F403 - tests and their fixtures
 
+from megalfs.errors import StoreError
+from megalfs.git.gitcmd import run_git
+from megalfs.git.repos.shared import snapshot
+
 
 @pytest.fixture(autouse=True)
 def _chosen(git_bin: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -19,3 +23,14 @@ def _chosen(git_bin: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_reftable(work: Path, publish: test_any_repository.Publish) -> None:
     """Older versions of git have no reftable."""
     test_any_repository.test_reftable(work, publish)
+
+
+@pytest.mark.parametrize("git_bin", ["newest"], indirect=True)
+@pytest.mark.parametrize("pattern", ["tables.list", "*.ref"])
+def test_a_damaged_reftable_deletes_no_refs(tmp_path: Path, pattern: str) -> None:
+    run_git(tmp_path, "init", "--bare", "--ref-format=reftable")
+    signed = {"refs/heads/main": "a" * 40}
+    assert not snapshot(tmp_path, signed).refs
+    next(tmp_path.glob(f"reftable/{pattern}")).write_bytes(b"")
+    with pytest.raises(StoreError, match="reftable"):
+        snapshot(tmp_path, signed)
