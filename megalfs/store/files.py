@@ -95,18 +95,20 @@ class optional_file:  # noqa: N801 - as `map_os_errors`
 
     Raises:
         StoreError: the disk fails, or the process lacks descriptors or memory.
+        NotAuthorisedError: access is denied, and `may_be_denied` is False.
     """
 
-    __slots__ = ("_path",)
+    __slots__ = ("_path", "_raised")
 
-    def __init__(self, path: Path | str) -> None:
+    def __init__(self, path: Path | str, *, may_be_denied: bool = True) -> None:
         self._path = path
+        self._raised = DISK_FAILURES if may_be_denied else DISK_FAILURES | {errno.EACCES}
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
-        if isinstance(error, OSError) and (error.errno in DISK_FAILURES or shortage(error)):
+        if isinstance(error, OSError) and (error.errno in self._raised or shortage(error)):
             raise mapped_error(error, f"cannot use {str(self._path)!r}") from error
         return isinstance(error, OSError)
 
@@ -576,8 +578,9 @@ def kind_of(mode: int) -> str:
 
 
 def is_network_file_system(path: Path) -> bool:
-    """True when other machines may mount the same files (statfs f_type); False if statfs cannot tell."""
-    return file_system_of(path) in NETWORK_MAGIC
+    """Whether other machines may mount the same files. A local `statfs` needs no I/O, so a failure means a server."""
+    code, kind = _statfs(path)
+    return code in DISK_FAILURES or kind in NETWORK_MAGIC
 
 
 def is_on_fuse(fd: int) -> bool:
@@ -587,10 +590,15 @@ def is_on_fuse(fd: int) -> bool:
 
 def file_system_of(place: Path | str | int) -> int | None:
     """The statfs f_type of a path or a descriptor, if the system tells it."""
+    return _statfs(place)[1]
+
+
+def _statfs(place: Path | str | int) -> tuple[int, int | None]:
+    """The errno and the f_type."""
     import ctypes
 
     answer = ctypes.create_string_buffer(256)  # struct statfs is 120 bytes; f_type is its first word
     name, subject = ("fstatfs", place) if isinstance(place, int) else ("statfs", os.fsencode(place))
-    if call_libc(name, subject, answer):
-        return None
-    return int.from_bytes(answer.raw[: ctypes.sizeof(ctypes.c_long)], sys.byteorder) & 0xFFFFFFFF
+    if code := call_libc(name, subject, answer):
+        return code, None
+    return 0, int.from_bytes(answer.raw[: ctypes.sizeof(ctypes.c_long)], sys.byteorder) & 0xFFFFFFFF

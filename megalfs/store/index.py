@@ -9,7 +9,8 @@ a symlink to the current generation of the database. SQLite names the journal af
 never gets the old one's hot journal. A transaction and a rebuild exclude each other with `index.lock`.
 
 If the root's file system has no locks or links (Lustre, some NFS, FUSE), the index is in a private local directory.
-Without such a directory, it is in memory.
+Without such a directory, it is in memory. A disk error never moves an existing index, since the other processes would
+not follow.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from msgspec import Struct
 from megalfs.errors import BusyError, MegalfsError, SpaceError, StoreError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.database import Connection, ask_for_locks
-from megalfs.store.files import map_os_errors, nonce, sync_files, unlock
+from megalfs.store.files import NO_SYNC, map_os_errors, nonce, sync_files, unlock
 from megalfs.store.record_log import RecordLog
 from megalfs.store.small_tables import NewRecords, add_small_tables, put_files, select_in, take_records
 from megalfs.store.stamp import Stamp
@@ -168,6 +169,7 @@ class Index:
         self._connection: sqlite3.Connection | None = None
         self._ino = 0
         self._filling = False
+        self._is_read_only = False
         self.directory: Path | None = root.local
         """The directory of the index, known after first use; None for an index in memory."""
         self._others = root.other_local_directories()
@@ -646,8 +648,11 @@ class Index:
         """The open database. Reopens it if another process has built a new generation."""
         if self._connection is not None and (self._depth or self._filling):
             return self._connection
-        if self._root.is_read_only:
-            self.directory = None
+        if (is_read_only := self._root.is_read_only) != self._is_read_only:  # a mount can change both ways
+            self.close()
+            self._is_read_only, self._writes = is_read_only, self._writes + 1
+            self.directory = None if is_read_only else self._root.local
+            self._others = self._root.other_local_directories()
         while self.directory is not None:
             try:
                 return self._open_file()
@@ -707,7 +712,7 @@ class Index:
     def _is_refused(self, error: Exception) -> bool:
         """Whether the root exists, but its file system lacks the locks, links or sync that SQLite needs."""
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-        if _is_failed_write(error) and self._generation() is not None:
+        if code == sqlite3.SQLITE_IOERR and _may_work_later(self._path):
             return False  # other processes go on using this index, so a second one would miss their changes
         is_refusal = code in _REFUSED if code else getattr(error, "errno", None) in _REFUSALS
         return is_refusal and self.directory is not None and self._root.path.is_dir()
@@ -883,9 +888,19 @@ def _wait_for_rebuild(lock: int, path: Path) -> None:
         time.sleep(POLL_S)
 
 
-def _is_failed_write(error: Exception) -> bool:
-    """SQLite reports a full quota in this way."""
-    return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_WRITE
+def _may_work_later(path: Path) -> bool:
+    """Whether a database exists, and its file system refuses no call. SQLite reports refusals and faults alike."""
+    from tempfile import TemporaryFile
+
+    try:
+        path.lstat()
+        with TemporaryFile(dir=path.parent) as probe:
+            ask_for_locks(probe.fileno())
+            probe.truncate(1)
+            os.fsync(probe.fileno())
+    except OSError as error:
+        return error.errno not in {errno.ENOENT, *_REFUSALS, *NO_SYNC}
+    return True
 
 
 def _is_corrupt(error: Exception) -> bool:
@@ -901,8 +916,9 @@ def _mapped(error: Exception, path: Path) -> MegalfsError:
         )
     if code == sqlite3.SQLITE_FULL:
         return SpaceError(f"no space for the index: {str(path)!r}")
-    if _is_failed_write(error):
-        return StoreError(f"cannot write the index {str(path)!r}", hint="check your quota and the disk")
+    if code == sqlite3.SQLITE_IOERR:  # also for a full quota
+        verb = "write" if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_WRITE else "use"
+        return StoreError(f"cannot {verb} the index {str(path)!r}", hint="check your quota and the disk")
     return StoreError(f"the index failed: {str(path)!r}: {error}", hint="megalfs repair rebuilds it")
 
 

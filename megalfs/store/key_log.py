@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 
-from megalfs.store.files import optional_file, sync_later
+from megalfs.store.files import leave_to_owner, optional_file, sync_later
 from megalfs.store.stamp import Stamp
 
 LOGS_MAX = 16  # in memory
@@ -33,8 +33,8 @@ class KeyLog:
         self._last = 0, b""  # the offset and the bytes of the last entry that was read
 
     def read(self) -> Mapping[str, str]:
-        """The current entries. Other threads may change the result. Raises StoreError if the disk fails."""
-        with self._lock, optional_file(self._path):
+        """The current entries. Other threads may change the result. Raises MegalfsError if they are unreadable."""
+        with self._lock, optional_file(self._path, may_be_denied=False):
             try:
                 if (stamp := Stamp.of(self._path.stat())) != self._stamp:
                     self._read_news()
@@ -44,12 +44,13 @@ class KeyLog:
         return self._words
 
     def put(self, key: str, word: str) -> None:
-        """Appends an entry, unless it would change nothing. Raises OSError or StoreError."""
+        """Appends an entry, unless it would change nothing. Raises OSError or MegalfsError."""
         entry = f"\n{key} {word};".encode()
         assert _ENTRY.fullmatch(entry)
         if self.read().get(key, "") != word:
             fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
             with os.fdopen(fd, "ab") as file:
+                leave_to_owner(fd, self._path.parent)
                 file.write(entry)
             sync_later(self._path)
 

@@ -13,7 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.errors import MegalfsError, UsageError
+from megalfs.errors import MegalfsError, SpaceError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import (
     DISK_FAILURES,
@@ -144,7 +144,8 @@ def move_found(root: Root, path: Path) -> None:
     """Moves the note of a path that leads through a symlink to its real path."""
     if (name := _mark_name(path)) in _notes_of(root, path) and (real := real_path(path)) != path:
         if is_noted := is_found(root, path):
-            note_found(root, real)
+            with suppress(SpaceError):  # a full disk must not stop `gc`
+                note_found(root, real)
         if is_found(root, real) == is_noted:  # else the new note could not be written
             with suppress(MegalfsError, OSError):
                 _replace_note(root, name, "")
@@ -154,12 +155,14 @@ def note_found(root: Root, path: Path) -> None:
     """Notes that a file was there before megalfs. The note also covers later files that its user puts at the path.
 
     Raises:
-        StoreError: the root's disk fails. `rm` would delete a file that is recorded without its note.
+        MegalfsError: the note cannot be written. `rm` would delete a file that is recorded without its note.
     """
+    if root.is_read_only:  # the file gets no record either
+        return
     real, stamp = real_path(path), None
     with suppress(MegalfsError, OSError):
         stamp = stamp_of(real)
-    with optional_file(root.host / _FOUND):
+    with map_os_errors(f"cannot write to the root {str(root.path)!r}"):
         if stamp is not None and stamp.size <= LOGGED_BYTES_MAX:
             key_log(root.host, _FOUND_LOG).put(_mark_name(real), _ANY_INODE)
         else:
@@ -239,7 +242,8 @@ def _has_notes(root: Root) -> bool:
 
 
 def _read_note(root: Root, name: str) -> str:
-    with optional_file(path := f"{root.host}/{_FOUND}/{name}"), open(path, encoding="latin-1") as note:  # noqa: PTH123
+    path = f"{root.host}/{_FOUND}/{name}"
+    with optional_file(path, may_be_denied=False), open(path, encoding="latin-1") as note:  # noqa: PTH123
         return note.read().partition(":")[2].strip() or _ANY_INODE
     return ""
 

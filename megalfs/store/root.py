@@ -49,10 +49,13 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.store.files import (
+    DISK_FAILURES,
     Json,
+    call_libc,
     is_network_file_system,
     leave_to_owner,
     map_os_errors,
+    mapped_error,
     nonce,
     read_json,
     real_path,
@@ -183,6 +186,8 @@ class Root(Struct, frozen=True):
         """Whether the root is read-only for this host, such as a snapshot or a read-only mount."""
         if os.access(self.host, os.W_OK):  # one call is usually enough, and each query of the index asks
             return False
+        if call_libc("access", os.fsencode(self.host), os.W_OK) in {0, *DISK_FAILURES}:
+            return False  # `os.access` hides that the disk has failed
         return self.host.exists() or not os.access(self.path, os.W_OK)
 
     def check_writable(self) -> None:
@@ -595,8 +600,14 @@ def _leave_all_to_owner(root: Path) -> None:
 def _private(path: Path, host: Path) -> Iterator[Path]:
     """The usable private directories for the index of the root at `path`."""
     for base in _LOCAL_BASES:
-        with suppress(OSError, PolicyError):
+        try:
             yield _local_directory(path, host, Path(f"{base}/megalfs-{os.getuid()}"))
+        except PolicyError:
+            continue
+        except OSError as error:
+            # If only the root has failed, other processes go on using this base.
+            if error.errno in DISK_FAILURES and Path(error.filename or base).is_relative_to(path):
+                raise mapped_error(error, f"cannot use the root {str(path)!r}") from error
 
 
 def _local_directory(path: Path, host: Path, base: Path) -> Path:

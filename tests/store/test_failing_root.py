@@ -4,7 +4,7 @@ import builtins
 import errno
 import os
 import sqlite3
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from random import Random
 from unittest.mock import MagicMock
@@ -13,10 +13,11 @@ import pytest
 from hub_nodes import oid_of
 
 from megalfs.core.signing import SigningKey
-from megalfs.errors import BusyError, MegalfsError, StoreError
+from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, StoreError
 from megalfs.git.lfs.trackers import RepositoryTrackers
 from megalfs.git.lfs.unsynced import Unsynced
 from megalfs.store.blobs import Store
+from megalfs.store.database import Connection
 from megalfs.store.hf_found import take_up_found
 from megalfs.store.hf_lists import _LISTS, sweep_lists
 from megalfs.store.naming import known_records
@@ -69,13 +70,16 @@ def test_a_found_file_stays_the_users(store, tmp_path, size, pattern):
     note_found(store.root, path)
     with unreadable(pattern), pytest.raises(StoreError, match="input/output error"):
         is_found(store.root, path)
+    with unreadable(pattern, errno.EACCES), pytest.raises(NotAuthorisedError):
+        is_found(store.root, path)
     with unreadable("weights", calls=[(Path, "stat")]):
         assert is_found(store.root, path)
 
 
-def test_a_found_file_is_not_recorded_without_its_note(store, tmp_path):
+@pytest.mark.parametrize("code", [errno.EIO, errno.EDQUOT, errno.EACCES])
+def test_a_found_file_is_not_recorded_without_its_note(store, tmp_path, code):
     (path := tmp_path / "weights").write_bytes(b"weights")
-    with unreadable("found-1.log"), pytest.raises(StoreError):
+    with unreadable("found-1.log", code), pytest.raises(MegalfsError, match=os.strerror(code).lower()):
         take_up_found(store, path, oid_of(b"weights"), is_shared=True)
     assert take_up_found(store, path, oid_of(b"weights"), is_shared=True)
     assert is_found(store.root, path)
@@ -138,3 +142,63 @@ def test_a_commit_that_a_reader_has_blocked_leaves_the_database_usable(tmp_path,
             assert other.access.readers(tmp_path) == repos.access.readers(tmp_path) == ()
             repos.access.set_readers(tmp_path, [KEY])
             assert other.access.readers(tmp_path) == (KEY,)
+
+
+def check_one_index(store, tmp_path):
+    """A long-running node and a command see each other's changes."""
+    with Store(Root.open(store.root.path, create=False)) as command:
+        command.count()
+        for name, writer, reader in [("one", store, command), ("two", command, store)]:
+            (path := tmp_path / name).write_text(name)
+            publish_link(writer, path)
+            assert reader.oid_at(path) == oid_of(name.encode())
+
+
+@pytest.mark.parametrize(
+    ("statement", "code"),
+    [
+        ("SELECT", sqlite3.SQLITE_IOERR_FSTAT),
+        ("BEGIN", sqlite3.SQLITE_IOERR_LOCK),
+        ("COMMIT", sqlite3.SQLITE_IOERR_FSYNC),
+    ],
+)
+def test_a_node_keeps_its_index_after_a_disk_error(store, tmp_path, monkeypatch, statement, code):
+    errors = [sqlite3.OperationalError("disk I/O error")]
+    errors[0].sqlite_errorcode = code
+
+    def execute(connection, query, *values):
+        if errors and query.startswith(statement):
+            raise errors.pop()
+        return sqlite3.Connection.execute(connection, query, *values)
+
+    monkeypatch.setattr(Connection, "execute", execute)
+    with suppress(StoreError):
+        store.pin(store.blobs()[0].oid)
+    assert not errors
+    check_one_index(store, tmp_path)
+
+
+def test_a_node_returns_to_its_index_when_the_root_is_writable_again(store, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(Root, "is_read_only", True)
+        assert store.count() == 1
+    check_one_index(store, tmp_path)
+
+
+def test_a_failed_access_check_does_not_make_a_root_read_only(store, tmp_path, monkeypatch):
+    (path := tmp_path / "new").write_text("new")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "access", lambda *_: False)  # it hides the cause
+        publish_link(store, path)
+    assert store.repair() == 2
+
+
+def test_a_host_does_not_take_over_a_shared_root_whose_server_fails(store, monkeypatch):
+    """NFS answers most calls from its cache, but not `statfs`."""
+    monkeypatch.setattr("megalfs.store.files.call_libc", lambda *_: errno.EIO)
+    assert Root.open(store.root.path, create=False, machine="b" * 32).host != store.root.host
+
+
+def test_a_command_does_not_start_a_second_index_for_a_shared_root(store):
+    with unreadable("root.json", calls=[(Path, "stat")]), pytest.raises(StoreError):
+        next(store.root.other_local_directories(), None)
