@@ -25,17 +25,20 @@ from msgspec.structs import replace
 from megalfs.core.hf import MASK, CachedCommit, HfRepo, best_of, is_commit, is_provisional, merged
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import (
+    BusyError,
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
     OriginRefusedError,
     SpaceError,
+    StoreError,
     TemporaryError,
 )
 from megalfs.net import reach
 from megalfs.net.hf import (
     AWAY,
     FROM_CACHE_HEADER,
+    Hub,
     HubAbsentError,
     HubClosedError,
     HubFailureError,
@@ -100,6 +103,7 @@ _FORWARDED_HEADERS = frozenset(
     {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
 )
 _PATHS = ("/api/", "/v1/reconstructions/", "/v2/", "/oauth/", "/papers/")
+_OF_THE_DISK = (OSError, StoreError, SpaceError, BusyError)
 
 
 class HubGateway:
@@ -324,7 +328,10 @@ class HubGateway:
             return _refusal(404, "no such page")  # each `hf` command asks, and the Hub need not know
         hub = self._hub(request)
         async with signs_of_life(request):
-            reply = await in_daemon_thread(hub.ask, path)
+            try:
+                reply = await in_daemon_thread(hub.ask, path)
+            except _OF_THE_DISK:
+                reply = await in_daemon_thread(Hub(hub.url, hub.token, hub.proxies).ask, path)
         if (asked := revision_of(path)) is not None:
             self._loaded.was_asked_for(hub, *asked)
             if (commit := commit_of_branch(path, reply)) is not None:
@@ -353,9 +360,17 @@ class HubGateway:
     # --- files -----------------------------------------------------------------------------------------------
 
     async def _file(self, request: web.Request) -> web.StreamResponse:
+        repo = HfRepo.parse(request.match_info["repo"])
+        try:
+            return await self._listed_file(request, repo)
+        except _OF_THE_DISK as error:  # without a node, the client would not need the root
+            if not _can_repeat(request):
+                raise
+            return await self._unlisted_file(request, repo, error)
+
+    async def _listed_file(self, request: web.Request, repo: HfRepo) -> web.StreamResponse:
         hub, asked = self._hub(request), request.match_info
-        repo, path = HfRepo.parse(asked["repo"]), asked["path"]
-        began = time.monotonic()
+        path, began = asked["path"], time.monotonic()
         try:
             async with signs_of_life(request):
                 commit, files = await in_daemon_thread(self._recall_or_look_up, request, repo)
@@ -380,10 +395,10 @@ class HubGateway:
             await self._check_access(wanted)
         headers |= {"ETag": f'"{file.etag}"', "Content-Type": "application/octet-stream"}
         if request.method == "HEAD":
-            await for_asker(self._files.link_into_cache, wanted)
-            if file.oid is None and wanted.is_hub_away:
-                # After a failed HEAD, transformers goes on without an optional file. A failed GET stops it.
-                async with signs_of_life(request):
+            async with signs_of_life(request):
+                await for_asker(self._files.link_into_cache, wanted)
+                if file.oid is None and wanted.is_hub_away:
+                    # After a failed HEAD, transformers goes on without an optional file. A failed GET stops it.
                     await in_daemon_thread(self._read_small, wanted)
             headers |= {"Content-Length": str(file.size), **self._xet.headers(request, repo, commit, file)}
             return web.Response(headers=headers)
@@ -398,15 +413,15 @@ class HubGateway:
         return not (is_waiting and self._outage.is_back(hub, since=began))
 
     async def _unlisted_file(
-        self, request: web.Request, repo: HfRepo, of_api: MegalfsError
+        self, request: web.Request, repo: HfRepo, cause: Exception
     ) -> web.StreamResponse:
         """Passes on the answer of a file's own URL. A plain client needs no more than that."""
         revision, path = request.match_info["revision"], request.match_info["path"]
         try:
             wanted, commit = await in_daemon_thread(describe, self._hub(request), repo, revision, path)
         except TemporaryError:
-            if isinstance(of_api, TemporaryError | HubLimitError):
-                raise of_api from None
+            if isinstance(cause, TemporaryError | HubLimitError):
+                raise cause from None
             raise
         if is_commit(commit) and revision != commit:
             await for_asker(self._note_told, request, repo, revision, commit)
@@ -419,7 +434,7 @@ class HubGateway:
             headers["ETag"] = f'"{wanted.file.etag}"'
         if request.method == "HEAD":
             return web.Response(headers=headers | {"Content-Length": str(wanted.file.size)})
-        log.warning("%s is passed to its client only: %s", escape_for_terminal(request.path), of_api)
+        log.warning("%s is passed to its client only: %s", escape_for_terminal(request.path), cause)
         return await self._content(request, wanted, headers)
 
     async def _content(
@@ -591,9 +606,10 @@ class HubGateway:
                 finally:
                     if was_here:
                         self._sent_at[wanted.repo] = self._node.now()
-            held = await self._files.held(wanted)
+            if (held := await self._files.held(wanted)) is not None:
+                with suppress(*_OF_THE_DISK):
+                    await for_asker(self._files.link_into_cache, wanted)
         if held is not None:
-            await for_asker(self._files.link_into_cache, wanted)
             async with self._files.one_copy(wanted, held.fileno(), is_last=stop == file.size):
                 try:
                     return await send_range(

@@ -140,13 +140,13 @@ class LoadedModels:
         """Shares the found files that the Hub lists for a public repository. Blocks."""
         if not self._found.has_model(repo):
             return
-        with suppress(MegalfsError):
+        with suppress(MegalfsError, OSError):
             commit = hub.commit(repo, revision)
             self._others.note(hub, repo, commit)
             if not commit.is_restricted:
                 try:
                     self._share(hub, repo, commit)
-                except MegalfsError:  # the client has its files, and will not ask again
+                except (MegalfsError, OSError):  # the client has its files, and will not ask again
                     hub.answers.confirm_later(repo, commit.id)
 
     def _share(self, hub: KnownHub, repo: HfRepo, commit: Commit) -> list[Oid]:

@@ -1,4 +1,4 @@
-"""Describes a file by the answer of its own URL, for a Hub that serves files while its API fails.
+"""Describes a file by the answer of its own URL, while the Hub's API or the node's root fails.
 
 Such an answer does not say whether the repository is public. So the file is passed to the asking client only.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
@@ -11,10 +12,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from random import Random
 from threading import Event, Thread
+from unittest.mock import Mock
 from urllib.parse import quote
 
 import pytest
-from hub_nodes import block_cache, get, hub_node, oid_of
+from hub_nodes import block_cache, fill_cache, get, hub_node, oid_of
 from processes import wait_until
 from stand_in_hub import OWNER, READER, StandInHub
 
@@ -64,6 +66,32 @@ def test_a_cache_that_cannot_be_written(tmp_path: Path, upstream: StandInHub) ->
         resumed = await get(node, FILE, Range=f"bytes={len(WEIGHTS) - 9}-")
         assert (resumed.status, resumed.body) == (200, WEIGHTS), "the download must restart"
         assert (await get(node, FILE)).body == WEIGHTS
+
+    play(tmp_path, upstream, scene)
+
+
+@pytest.mark.parametrize("fault", ["index", "repos.sqlite", "disk"])
+def test_a_root_that_cannot_be_used(tmp_path, upstream, monkeypatch, fault):
+    fill_cache(tmp_path / "ann/hub", "acme/minilm", upstream.repositories["models/acme/minilm"])
+    upstream.add("acme/gated", {"model.safetensors": b"gated"}, is_gated=True)
+    gated = FILE.replace("minilm", "gated")
+
+    async def scene(node):
+        with monkeypatch.context() as patch:
+            if fault == "index":
+                patch.setattr(node.store.index, "_current", Mock(side_effect=SpaceError("no space")))
+            elif fault == "disk":
+                for name in ("others.exists", "answers.HubAnswers._withdraw"):
+                    patch.setattr(f"megalfs.node.hf.{name}", Mock(side_effect=OSError(errno.EIO, "")))
+            else:
+                node.restrict(oid_of(b""))
+                (node.store.root.path / fault).write_bytes(b"x" * 9999)
+            assert (await get(node, FILE, method="HEAD")).status == 200
+            assert (await get(node, FILE)).body == WEIGHTS
+            assert (await get(node, "/api/models/acme/gated", token=READER)).status == 200
+            assert (await get(node, gated, token=READER)).body == b"gated"
+            assert (await get(node, gated)).status == 401
+            assert (await get(node, FILE + ".index.json")).status == 404
 
     play(tmp_path, upstream, scene)
 

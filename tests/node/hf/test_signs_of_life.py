@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from threading import Event
 
 import pytest
-from hub_nodes import get, hub_node
+from hub_nodes import fill_cache, get, hub_node
 from stand_in_hub import StandInHub
 
 from megalfs.node.hf.gateway import HubGateway
@@ -55,3 +56,24 @@ def test_hours_of_waiting_take_few_interim_responses(
 
 def test_fetch_gets_no_100_continue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert received(tmp_path, monkeypatch, 3, "sec-fetch-mode: cors\r\n") == [b"HTTP/1.1 102 Processing"] * 3
+
+
+@pytest.mark.parametrize("method", ["HEAD", "GET"])
+def test_a_client_gets_signs_while_the_index_is_busy(tmp_path, monkeypatch, method):
+    sent, waits = Event(), []
+
+    def link(*_):
+        sent.clear()
+        waits.append(sent.wait(5))
+
+    async def run(url):
+        async with hub_node(tmp_path, url) as node:
+            assert (await get(node, "/acme/minilm/resolve/main/model.bin", method=method)).status == 200
+
+    monkeypatch.setattr("megalfs.node.hf.files.HubFiles.link_into_cache", link)
+    monkeypatch.setattr("megalfs.node.http.signs_of_life.LIFE_S", 0.01)
+    monkeypatch.setattr("megalfs.node.http.signs_of_life.send_sign_of_life", lambda _: sent.set())
+    with StandInHub().running() as hub:
+        fill_cache(tmp_path / "hub", "acme/minilm", hub.add("acme/minilm", {"model.bin": b"weights"}))
+        asyncio.run(run(hub.url))
+    assert waits == [True]
