@@ -315,17 +315,23 @@ class PeerNode:
     def follow_allow_keys(self) -> None:
         """Gives the gated files that are already here the current `allow_keys`. Only for a root's own node."""
 
+        def apply() -> bool:
+            keys = self.settings.allow_keys
+            try:
+                if self._has_repos:
+                    self.repos.access.set_gated_readers(keys | {self.key.public})
+            except MegalfsError as error:
+                log.warning("cannot apply allow_keys to gated files: %s", error)
+                return self.store.root.is_read_only
+            return keys == self.settings.allow_keys  # else a reload came in between
+
         async def again() -> None:
             await asyncio.sleep(ALLOW_AGAIN_S)
-            self.follow_allow_keys()
-
-        try:
-            if self._has_repos:
-                self.repos.access.set_gated_readers(self.settings.allow_keys | {self.key.public})
-        except MegalfsError as error:
-            log.warning("cannot apply allow_keys to gated files: %s", error)
-            if not self.store.root.is_read_only:
+            if not await in_daemon_thread(apply):
                 self._tasks.start(again())
+
+        if not apply():
+            self._tasks.start(again())
 
     def known(self, oids: Sequence[Oid]) -> tuple[set[Oid], set[Oid]]:
         """Those of the blobs that are recorded, and those that are only found in a cache. Blocks."""
