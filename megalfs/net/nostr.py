@@ -22,7 +22,6 @@ log = logging.getLogger(__name__)
 
 ANSWER_S_MAX = 20.0
 HEARTBEAT_S = 30.0
-THROTTLED_S = 1.5  # after a refusal, nostr-relay delays each answer on that connection by 2 s or more
 EVENTS_MAX = 20_000  # per query
 HEARD_MAX = 100  # unread messages
 FILTERS_MAX = 10  # per subscription; relays refuse long requests
@@ -88,8 +87,6 @@ class NostrConnection:
         self._asked: list[Filter] = []  # since the last `wait`
         self._seen: set[str] = set()  # ids of the events that were received since then
         self._count = 0
-        self._fastest_s = ANSWER_S_MAX  # of all queries
-        self.is_throttled = False  # a lasting refusal took much longer than that
 
     async def hear(self) -> None:
         """Queues the relay's messages. It needs its own task: aiohttp disconnects when a receive is cancelled."""
@@ -142,7 +139,6 @@ class NostrConnection:
         """The events of one page, and the relay's reason if it closed the subscription."""
         events: dict[str, tuple[int, Note | None]] = {}
         question, reason = self._next_question(), ""
-        began_s = _now_s()
         async with asyncio.timeout(ANSWER_S_MAX):
             await self._socket.send_json(["REQ", question, wanted])
             while len(events) < EVENTS_MAX:
@@ -156,7 +152,6 @@ class NostrConnection:
                     reason = " ".join(map(str, answer[2:]))[:200] if answer[0] == "CLOSED" else ""
                     break
             await self._socket.send_json(["CLOSE", question])
-        self._fastest_s = min(self._fastest_s, _now_s() - began_s)
         self._seen |= events.keys()
         return events, reason
 
@@ -172,9 +167,8 @@ class NostrConnection:
             NotAuthorisedError: the relay requires a login.
             TemporaryError: the relay limits the rate.
         """
-        reason, began_s = "", 0.0
+        reason = ""
         for pause_s in (*SLOW_S, None):
-            began_s = _now_s()
             async with asyncio.timeout(ANSWER_S_MAX):
                 await self._socket.send_str(f'["EVENT",{note.encode().decode()}]')
                 while not _is_verdict(answer := await self._receive(), note):
@@ -189,8 +183,6 @@ class NostrConnection:
             if pause_s is None:
                 raise TemporaryError(f"it takes no more events for now: {reason}")
             await asyncio.sleep(pause_s)
-        if not reason.startswith(FAULT) and _now_s() - began_s > self._fastest_s + THROTTLED_S:
-            self.is_throttled = True
         log.info("a relay refuses %s of kind %d: %s", note.id, note.kind, reason)
         return reason or "it refuses an event without a reason"
 
@@ -241,10 +233,6 @@ class NostrConnection:
         if found := _EVENT_START.match(text):
             return ["EVENT", found[1], None]
         raise RemoteProtocolError(f"it sent {text[:80]!r}, which is not a relay message")
-
-
-def _now_s() -> float:
-    return asyncio.get_running_loop().time()
 
 
 def _is_verdict(message: list[Any], note: Note) -> bool:

@@ -12,7 +12,6 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -57,17 +56,6 @@ class _Refusal(NamedTuple):
 
     until_s: float
     reason: str
-
-
-@dataclass
-class _Progress:
-    """What was read from a relay. It outlives a throttled connection."""
-
-    there: set[str] = field(
-        default_factory=set
-    )  # ids of its events, and of notes that have a broadcast there
-    since: int = 0
-    end_s: float = 0.0
 
 
 def announcement_tags(repo: Repo, relays: Iterable[str]) -> tuple[Tag, ...]:
@@ -128,14 +116,12 @@ class RelaySync:
 
     async def _stay_connected(self, relay: RepoRelay) -> None:
         """Stays connected to a relay until it is removed."""
-        # By event id. It outlives a connection, or each new one would begin with the same refusals.
+        # By event id. It outlives a connection: nostr-relay doubles its delay with each refusal, until we time out.
         refused: dict[str, _Refusal] = {}
         while relay in await asyncio.to_thread(self._relays):
             try:
-                progress, is_throttled = _Progress(), True
-                while is_throttled:
-                    async with connect_relay(relay.url) as connection:
-                        is_throttled = await self._exchange(connection, relay, refused, progress)
+                async with connect_relay(relay.url) as connection:
+                    await self._exchange(connection, relay, refused)
             except MegalfsError as error:
                 log.warning("the relay %s: %s", relay.url, error)
                 self.problems[relay] = str(error)
@@ -147,15 +133,14 @@ class RelaySync:
         self.problems.pop(relay, None)
 
     async def _exchange(
-        self, connection: NostrConnection, relay: RepoRelay, refused: dict[str, _Refusal], progress: _Progress
-    ) -> bool:
-        """Reads and publishes in turns. Returns whether to continue on a new connection."""
-        there, since = progress.there, progress.since
-        progress.end_s = progress.end_s or self._node.now() + STAY_S_MAX
-        while self._node.now() < progress.end_s and relay in await asyncio.to_thread(self._relays):
+        self, connection: NostrConnection, relay: RepoRelay, refused: dict[str, _Refusal]
+    ) -> None:
+        there: set[str] = set()  # ids of the relay's events, and of notes that have a broadcast there
+        since, end_s = 0, self._node.now() + STAY_S_MAX
+        while self._node.now() < end_s and relay in await asyncio.to_thread(self._relays):
             repo = await asyncio.to_thread(self._repos.find, relay.repo)
             if repo is None:
-                break
+                return
             self._news[relay].clear()
             began = _now()
             if began < since + EARLY_S_MAX:  # the clock was set back, so earlier queries began too late
@@ -167,13 +152,10 @@ class RelaySync:
                 _beside(note.root) for note in came if note.kind == BROADCAST
             }
             self.problems[relay] = await self._publish(connection, relay, repo, there, refused)
-            since = progress.since = began - EARLY_S_MAX
-            if connection.is_throttled:
-                return True
+            since = began - EARLY_S_MAX
             await connection.wait(
                 self._news[relay], since=since, timeout_s=self._node.settings.sync_interval_s
             )
-        return False
 
     async def _take(self, relay: RepoRelay, repo: Repo, notes: RepoNotes, there: Sequence[Note]) -> None:
         """Stores the relay's notes. Starts a fetch if the owner has announced a new commit."""
@@ -221,8 +203,6 @@ class RelaySync:
         for identity in refused.keys() - lacking.keys():
             del refused[identity]
         new = [each for each in lacking if each not in refused]
-        if refused:  # each refusal may take seconds, and a user waits for the latest note
-            new.sort(key=lambda each: -lacking[each].created_at)
         due = [each for each in refused if refused[each].until_s <= self._node.now()]
         for identity in [*new, *sorted(due, key=lambda each: refused[each].until_s)]:
             if await asyncio.to_thread(self._repos.access.readers, repo.id):
@@ -234,8 +214,6 @@ class RelaySync:
                 fault = reason
             elif reason:
                 refused[identity] = _Refusal(self._node.now() + REFUSED_S, reason)
-                if connection.is_throttled:
-                    break
             else:
                 refused.pop(identity, None)
                 there.add(identity)

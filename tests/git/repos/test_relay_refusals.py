@@ -10,12 +10,11 @@ import pytest
 
 from megalfs.errors import TemporaryError
 from megalfs.git.repos import relays
-from megalfs.net.nostr import NostrConnection
 
 
 @pytest.mark.parametrize("reconnect_s", [0, 7200], ids=["at-once", "when-retries-are-due"])
 def test_refused_notes_block_no_later_one(monkeypatch: pytest.MonkeyPatch, reconnect_s: int) -> None:
-    notes = [MagicMock(id=str(number), created_at=0) for number in range(10)]
+    notes = [MagicMock(id=str(number)) for number in range(10)]
     unwanted, stored, refusals, problems = notes[:-1], list[object](), list[int](), list[str]()
     node, repos, relay = MagicMock(settings=MagicMock(sync_interval_s=0)), MagicMock(), MagicMock()
     node.now.return_value, repos.relays.return_value, repos.access.readers.return_value = 0, [relay], []
@@ -28,7 +27,7 @@ def test_refused_notes_block_no_later_one(monkeypatch: pytest.MonkeyPatch, recon
         node.now.return_value += reconnect_s
         if stored:
             unwanted.clear()
-        return nullcontext(MagicMock(publish=publish, wait=wait, is_throttled=False))
+        return nullcontext(MagicMock(publish=publish, wait=wait))
 
     async def publish(note: object) -> str:
         if note not in unwanted:
@@ -54,37 +53,3 @@ def test_refused_notes_block_no_later_one(monkeypatch: pytest.MonkeyPatch, recon
     asyncio.run(syncing._stay_connected(relay))
     assert (stored[0], set(stored)) == (notes[-1], set(notes))
     assert problems == ([""] if reconnect_s else ["invalid: too old", ""])
-
-
-def test_a_connection_that_refusals_slow_down_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As nostr-relay, which delays all later answers. The relay takes only the newest note."""
-    notes = [MagicMock(id=str(n), created_at=n, encode=str(n).encode) for n in range(4)]
-    node, repos, relay, read = MagicMock(), MagicMock(), MagicMock(), AsyncMock(return_value=[])
-    node.now.return_value, repos.relays.return_value, repos.access.readers.return_value = 0, [relay], []
-    repos.notes().all.return_value = notes
-    syncing, sent = relays.RelaySync(node, repos, AsyncMock()), list[str]()
-
-    def connect(_: str) -> object:
-        async def send(text: str) -> None:
-            sent[-1] += (name := text[-2])
-            node.now.return_value += 0 if name == "3" else 2
-            connection._heard.put_nowait(f'["OK","{name}",{str(name == "3").lower()},""]')
-
-        monkeypatch.setattr(asyncio.get_running_loop(), "time", node.now)
-        connection = NostrConnection(MagicMock(send_str=send))
-        connection._fastest_s = 0.0
-        sent.append("")
-        return nullcontext(connection)
-
-    monkeypatch.setattr(
-        NostrConnection, "wait", AsyncMock(side_effect=lambda *_, **__: repos.relays().clear())
-    )
-    monkeypatch.setattr(relays, "connect_relay", connect)
-    monkeypatch.setattr(relays, "load_note_author", MagicMock())
-    monkeypatch.setattr(relays, "originals", lambda _: {})
-    monkeypatch.setattr(syncing, "_read", read)
-    monkeypatch.setattr(syncing, "_take", AsyncMock())
-    syncing._news[relay] = asyncio.Event()
-    asyncio.run(syncing._stay_connected(relay))
-    assert sent == ["0", "32", "1", ""]
-    assert [call.args[-1] for call in read.call_args_list].count(0) == 1, "all events are read only once"
