@@ -213,3 +213,14 @@ def test_a_node_outlasts_an_outage_while_it_fetches_small_files(tmp_path, outage
         wait_until(lambda: "does not answer" in node.err, "the node notices")
         bob.ok("keep", "hf://acme/new")
     assert waiting.wait().code == 0, waiting.err
+
+
+@CACHES
+def test_models_load_while_the_mount_of_the_root_has_failed(tmp_path, outage, hub):
+    environ = {"HF_HUB_CACHE": str(tmp_path / "hub"), "MEGALFS_HUB_UPSTREAM": hub.url}
+    with closing(Megalfs(tmp_path / "bob", root=tmp_path / "disk/root", environ=environ)) as bob:
+        client = hf_client(tmp_path / "client", f"http://{(node := bob.serve(*NODE)).address}")
+        with outage(signal.SIGKILL):
+            client.ok("hf", "download", "acme/new", "--local-dir", tmp_path / "new")
+            assert (tmp_path / "new/model.safetensors").read_bytes() == WEIGHTS["new"]
+            assert serves(node, "near")
