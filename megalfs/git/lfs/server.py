@@ -236,6 +236,10 @@ class LfsServer:
         found = await for_asker(
             lambda: [self._look(repo, each, operation, may_read) for each in batch.objects]
         )
+        if operation == "upload" and (kept := [each.wanted.oid for each in found if each.is_here]):
+            shared = await for_asker(self._shared.named, repo)
+            for oid in map(Oid.parse, kept):  # the client makes no other request for these
+                await self._arrived(request, shared, oid)
         answers = [
             await self._object(request, way, each, operation, silent, is_ours=transfer == "megalfs")
             for each in found

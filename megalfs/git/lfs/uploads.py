@@ -47,6 +47,7 @@ class _Push(Struct):
     remotes: LfsServers
     destinations: Destinations
     files: int = 0
+    is_sent: bool = True  # a server or a node has accepted every object
     alone_files: int = 0
     alone_bytes: int = 0
     asked: int = 0  # objects that peers were asked for
@@ -144,7 +145,7 @@ class LfsUploads:
             for server in push.destinations.servers[-1:]
             if (newest := self._client.moved.newest(server)) != server
         ]
-        if push.alone_files and push.destinations.directory_error:
+        if not push.is_sent and push.destinations.directory_error:
             notes.append(f"the remote could not store the objects: {push.destinations.directory_error}")
         if push.alone_files:
             what = f"{push.alone_files} of {push.files} objects ({push.alone_bytes} bytes)"
@@ -173,6 +174,7 @@ class LfsUploads:
             stored.cancel()
         if not (is_sent or push.destinations.servers or transfer.locked) and transfer.size <= BULK_BYTES_MAX:
             self._small.pushed(transfer, push.remotes, push.destinations.to_directory)
+        push.is_sent &= is_sent
         if not is_sent and not await self._is_elsewhere(push, transfer.oid):
             push.alone_files += 1
             push.alone_bytes += transfer.size

@@ -119,6 +119,30 @@ def test_a_push_says_why_a_directory_did_not_get_its_objects(new_person: NewPers
     assert "the remote could not store the objects" in push(ann, work)
 
 
+def test_a_peer_with_the_objects_does_not_hide_the_directorys_error(new_person: NewPerson) -> None:
+    ann, bob = new_person("ann").install(), new_person("bob")
+    (bob.directory / "a.bin").write_bytes(DATA)
+    bob.ok("publish", "a.bin")
+    work = ann.new_repository()
+    ann.git("config", "megalfs.peer", bob.serve("node", "start").address, cwd=work)
+    said = push(ann, work)
+    assert "no other machine" not in said
+    assert "the remote could not store the objects" in said
+
+
+def test_a_shared_work_tree_gets_a_pushed_object_that_its_node_already_has(new_person: NewPerson) -> None:
+    ann, bob = new_person("ann"), new_person("bob")
+    work, clone = plain_repository(ann, None), bob.directory / "work"
+    ann.ok("repo", "add", work)
+    node = ann.serve("node", "start")
+    bob.git("clone", work)
+    bob.commit(clone, {"a.bin": DATA})
+    bob.git("-c", f"lfs.url={url_of(node)}", "lfs", "push", "origin", "main", cwd=clone)
+    bob.git("-c", f"lfs.url=http://{node.address}/work.git/info/lfs", "push", "origin", "main:new", cwd=clone)
+    ann.git("merge", "new", cwd=work)
+    assert (work / "a.bin").read_bytes() == DATA
+
+
 def test_a_local_uninstall_returns_to_plain_git_lfs(new_person: NewPerson) -> None:
     server, ann = new_person("store").serve("node", "start"), new_person("ann")
     work = plain_repository(ann, server)
