@@ -264,6 +264,7 @@ def _freed(report: GcReport) -> str:
 
 
 def _gc(context: Context) -> int:
+    from megalfs.git.lfs.objects import Objects
     from megalfs.store.gc import collect
     from megalfs.store.hf_found import left_in
     from megalfs.store.hf_lists import sweep_lists
@@ -272,6 +273,7 @@ def _gc(context: Context) -> int:
     ui, is_dry = context.ui, bool(context.args.dry_run)
     with context.store(create=False) as store:
         report = collect(store, is_dry=is_dry)
+        Objects.sweep(store.root.path / "lfs", report.remove)
         if not is_dry:
             sweep_pulled(store.root)
             sweep_lists(store.root.path)

@@ -18,7 +18,7 @@ from megalfs.core.sources import Sources
 from megalfs.errors import MegalfsError, NotFoundError, SpaceError, StoreError, TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.holders import is_at_peer
-from megalfs.git.lfs.objects import object_path, storage_of
+from megalfs.git.lfs.objects import ABANDONED_S, object_path, storage_of
 from megalfs.git.lfs.origins import Locator, located_by
 from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.git.lfs.small import SmallObjects
@@ -53,7 +53,6 @@ WAIT_AGAIN_S = 2.0  # the run has already waited once; this allows for a distant
 # git-lfs hashes and copies a few GiB in this time, and needs the disk for that.
 SYNC_AFTER_S = 20.0
 LATE_BYTES_MIN = 32 << 20  # a smaller object is synced faster than `Unsynced` writes its list twice
-ABANDONED_S = 3600.0  # a live writer gives up on a silent sender long before this
 COPIED_MAX = 3  # an object that leaves the store while it is handed over is pulled again
 
 
@@ -215,9 +214,7 @@ class Downloads:
 
     async def start(self) -> None:
         """Rechecks the objects that a killed node had not synced yet, and removes its unfinished files."""
-        await asyncio.to_thread(self._objects.sweep, self._objects.directory, ".incoming")
-        if recent := await asyncio.to_thread(self._incoming):
-            self._syncing.start(self._sweep_later(recent))
+        self._syncing.start(self._sweep())
         if left := await asyncio.to_thread(self._unsynced.withdraw):
             self._syncing.start(self._recheck(left))
 
@@ -350,21 +347,11 @@ class Downloads:
         except StoreError as error:
             log.warning("%s", error)  # it stays on the list
 
-    def _incoming(self) -> set[tuple[Path, int, int]]:
-        """The unfinished files of all processes, each with its size and ctime. Blocks."""
-        found = set()
-        for path in self._objects.directory.glob("*.incoming"):
-            with suppress(OSError):
-                status = path.lstat()
-                found.add((path, status.st_size, status.st_ctime_ns))
-        return found
-
-    async def _sweep_later(self, recent: set[tuple[Path, int, int]]) -> None:
-        """Removes the files that stay unchanged. Their age is not used, since another host's clock may date them."""
-        if not await wait_at_most(ABANDONED_S, self._is_closing):
-            for path, _, _ in recent & await asyncio.to_thread(self._incoming):
-                with suppress(OSError):
-                    await asyncio.to_thread(path.unlink)
+    async def _sweep(self) -> None:
+        while True:
+            await asyncio.to_thread(self._objects.sweep, self._objects.directory)
+            if await wait_at_most(ABANDONED_S, self._is_closing):
+                return
 
     async def _recheck(self, oids: list[Oid]) -> None:
         with contextlib.suppress(StoreError):

@@ -13,6 +13,7 @@ from megalfs.core.signing import parse_signatures
 from megalfs.errors import IntegrityError, SpaceError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.formats.manifest_fields import MANIFEST_BYTES_MAX
+from megalfs.git.lfs.objects import INCOMING_SUFFIX
 from megalfs.store.files import map_os_errors, write_all
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ async def receive(content: Body, oid: Oid, intake: Intake, *, size: int | None) 
         IntegrityError: the body has the wrong hash, or ends early.
         SpaceError: there is no room for it.
     """
-    path = intake.directory / f".{oid}.{secrets.token_hex(4)}.incoming"
+    path = intake.directory / f".{oid}.{secrets.token_hex(4)}{INCOMING_SUFFIX}"
     with map_os_errors("cannot store an upload"):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import functools
+import os
 import secrets
 import threading
 import time
@@ -17,6 +19,7 @@ from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.setup import git
 from megalfs.git.lfs_settings import storage_at
+from megalfs.store.claim import silence_s
 from megalfs.store.files import map_os_errors, real_path, sync_files
 from megalfs.store.index import Place
 from megalfs.store.ingest import Published, publish, publish_many
@@ -31,7 +34,8 @@ if TYPE_CHECKING:
 HASHED_AT_ONCE = 2  # for large objects; each one occupies a core
 GATHER_S = 0.003  # the wait for more objects from the agents of one git-lfs run
 OUT_SUFFIX = ".out"
-OUT_AGE_S_MAX = 3600.0  # a hand-over file that git-lfs has not taken by then is abandoned
+INCOMING_SUFFIX = ".incoming"
+ABANDONED_S = 3600.0  # long before this, git-lfs takes its file and a writer gives up on a silent sender
 _PUSHED, _IMPORTED = "1", "imported"  # the words of the log; see `note_pushed` and `claim`
 
 
@@ -81,7 +85,7 @@ class Objects:
     def link_out(self, source: Path, oid: Oid, storage: Path, *, is_ours: bool) -> Path:
         """As `hand_over`, for a known file. Only a file of this directory (`is_ours`) may be hard-linked."""
         directory = self._beside(storage)
-        self.sweep(directory, OUT_SUFFIX)
+        self.sweep(directory)
         out = directory / f"{oid}.{secrets.token_hex(4)}{OUT_SUFFIX}"
         # Files named by their oid in our directories are never edited, here or in a clone's storage.
         is_ours = is_ours or (source.name == str(oid) and source.parent.name == directory.name)
@@ -246,13 +250,24 @@ class Objects:
         return directory
 
     @staticmethod
-    def sweep(directory: Path, suffix: str) -> None:
-        """Removes old temporary files, which a killed git-lfs or node left."""
-        now_s = time.time()  # noqa: TID251 - compared with ctime
-        for path in directory.glob(f"*{suffix}"):
-            with suppress(OSError):
-                if now_s - path.lstat().st_ctime > OUT_AGE_S_MAX:
-                    path.unlink()
+    def sweep(directory: Path, remove: Callable[[Path], None] = Path.unlink) -> None:
+        """Removes old temporary files, which a killed git-lfs or node left. Blocks."""
+        with suppress(OSError):
+            for name in os.listdir(directory):  # noqa: PTH208 - a Path for every object is slow
+                if name.endswith((OUT_SUFFIX, INCOMING_SUFFIX)):
+                    with suppress(OSError):
+                        if _is_abandoned(directory / name):
+                            remove(directory / name)
+
+
+def _is_abandoned(path: Path) -> bool:
+    """Whether a file is old by our clock and by that of its file system, which may be on another host."""
+    if time.time() - path.lstat().st_ctime <= ABANDONED_S:  # noqa: TID251 - a new link has an old mtime
+        return False
+    try:
+        return silence_s(path) > ABANDONED_S
+    except OSError as error:  # a full disk has no room for the file that shows its clock
+        return error.errno in {errno.ENOSPC, errno.EDQUOT}
 
 
 class Intake:

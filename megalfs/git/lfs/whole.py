@@ -26,6 +26,7 @@ from megalfs.core.link import S3_SCHEME
 from megalfs.core.topology import Tier
 from megalfs.errors import BusyError, IntegrityError, MegalfsError
 from megalfs.git.lfs.client import OBJECTS_PER_REQUEST
+from megalfs.git.lfs.objects import INCOMING_SUFFIX
 from megalfs.git.lfs.origins import OverdueServers
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.store.files import SYNCED_SINGLY_MAX, call_libc, sync_or_remove, write_all
@@ -292,7 +293,7 @@ async def _save(wanted: _Wanted, heard: Callable[[], None], response: ClientResp
 def _incoming(wanted: _Wanted) -> Iterator[int]:
     """A new file, which gets the object's name unless the block raises."""
     name = str(wanted.oid)
-    part = f"{wanted.directory}/.{name}.{os.urandom(4).hex()}.incoming"
+    part = f"{wanted.directory}/.{name}.{os.urandom(4).hex()}{INCOMING_SUFFIX}"
     fd = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:
         yield fd
