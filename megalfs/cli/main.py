@@ -6,6 +6,7 @@ Everything heavy is imported by the command that needs it: `megalfs --version` r
 from __future__ import annotations
 
 import argparse
+import errno
 import gc
 import io
 import os
@@ -139,10 +140,10 @@ def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
     except KeyboardInterrupt:
         ui.warn("interrupted")
         return EXIT_INTERRUPTED
-    except BrokenPipeError:
-        _forget_stdout()
-        return EXIT_PIPE
     except Exception as error:  # noqa: BLE001 - the last resort: a bug is one line and exit 1
+        if isinstance(error, BrokenPipeError) and error.errno != errno.ESHUTDOWN:  # Lustre's eviction
+            _forget_stdout()
+            return EXIT_PIPE
         return _unexpected(ui, error)
 
 

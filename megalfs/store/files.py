@@ -61,8 +61,16 @@ _NONSENSE = frozenset({errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG, errno.ELO
 PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
 NO_SYNC = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF})
 ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})  # after other errors, a path may still exist
-# Not ESTALE, which NFS reports for a removed file.
-DISK_FAILURES = frozenset({errno.EIO, errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTDOWN})
+# Each file system has its own errors: ESHUTDOWN on Lustre, ECOMM on BeeGFS, EKEYEXPIRED with Kerberos. So every error
+# counts, unless it describes the file, the request or this process. NFS reports ESTALE for a removed file.
+DISK_FAILURES = frozenset(errno.errorcode).difference(
+    ABSENT,
+    _NONSENSE,
+    _SPACE_HINTS,
+    NO_SYNC,
+    {errno.EACCES, errno.EPERM, errno.EROFS, errno.ESTALE, errno.ENXIO, errno.EILSEQ, errno.EOVERFLOW},
+    {errno.EINTR, errno.ENOMEM, errno.EMFILE, errno.ENFILE},
+)
 # How a file system refuses links or modes if it has none. rclone reports EIO.
 UNSUPPORTED = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EIO})
 _NO_LINK = UNSUPPORTED | {errno.EMLINK, errno.EXDEV, errno.EINVAL}
@@ -95,20 +103,18 @@ class optional_file:  # noqa: N801 - as `map_os_errors`
 
     Raises:
         StoreError: the disk fails, or the process lacks descriptors or memory.
-        NotAuthorisedError: access is denied, and `may_be_denied` is False.
     """
 
-    __slots__ = ("_path", "_raised")
+    __slots__ = ("_path",)
 
-    def __init__(self, path: Path | str, *, may_be_denied: bool = True) -> None:
+    def __init__(self, path: Path | str) -> None:
         self._path = path
-        self._raised = DISK_FAILURES if may_be_denied else DISK_FAILURES | {errno.EACCES}
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
-        if isinstance(error, OSError) and (error.errno in self._raised or shortage(error)):
+        if isinstance(error, OSError) and (error.errno in DISK_FAILURES or shortage(error)):
             raise mapped_error(error, f"cannot use {str(self._path)!r}") from error
         return isinstance(error, OSError)
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 
-from megalfs.store.files import leave_to_owner, optional_file, sync_later
+from megalfs.store.files import leave_to_owner, map_os_errors, sync_later
 from megalfs.store.stamp import Stamp
 
 LOGS_MAX = 16  # in memory
@@ -34,12 +34,12 @@ class KeyLog:
 
     def read(self) -> Mapping[str, str]:
         """The current entries. Other threads may change the result. Raises MegalfsError if they are unreadable."""
-        with self._lock, optional_file(self._path, may_be_denied=False):
+        with self._lock, map_os_errors(f"cannot read {str(self._path)!r}"):
             try:
                 if (stamp := Stamp.of(self._path.stat())) != self._stamp:
                     self._read_news()
                     self._stamp = stamp
-            except FileNotFoundError:
+            except (FileNotFoundError, NotADirectoryError):
                 self._words, self._stamp, self._last = {}, None, (0, b"")
         return self._words
 

@@ -16,11 +16,10 @@ from typing import TYPE_CHECKING
 from megalfs.errors import MegalfsError, SpaceError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import (
-    DISK_FAILURES,
+    ABSENT,
     entries,
     map_os_errors,
     one_spelling,
-    optional_file,
     read_json,
     real_path,
     write_atomic,
@@ -217,7 +216,7 @@ def _inode(path: Path) -> str:
     try:
         return str(path.stat().st_ino)
     except OSError as error:
-        return _ANY_INODE if error.errno in DISK_FAILURES else ""
+        return "" if error.errno in ABSENT else _ANY_INODE
 
 
 def _covers(inodes: set[str], path: Path) -> bool:
@@ -236,14 +235,19 @@ def _notes_of(root: Root, path: Path) -> dict[str, set[str]]:
 
 
 def _has_notes(root: Root) -> bool:
-    with optional_file(path := f"{root.host}/{_FOUND}"):
+    path = f"{root.host}/{_FOUND}"
+    with map_os_errors(f"cannot read {path!r}"), suppress(FileNotFoundError):
         return bool(os.lstat(path))
     return False
 
 
 def _read_note(root: Root, name: str) -> str:
     path = f"{root.host}/{_FOUND}/{name}"
-    with optional_file(path, may_be_denied=False), open(path, encoding="latin-1") as note:  # noqa: PTH123
+    with (
+        map_os_errors(f"cannot read {path!r}"),
+        suppress(FileNotFoundError, NotADirectoryError),
+        open(path, encoding="latin-1") as note,  # noqa: PTH123
+    ):
         return note.read().partition(":")[2].strip() or _ANY_INODE
     return ""
 

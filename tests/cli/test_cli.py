@@ -645,6 +645,20 @@ def test_a_closed_stdout_pipe_exits_silently_with_141(megalfs: Megalfs) -> None:
     assert err == ""
 
 
+def test_an_evicted_lustre_client_is_not_taken_for_a_closed_pipe() -> None:
+    script = """if True:
+        import errno, sys
+        from megalfs.cli import main
+        def fail(*_):
+            raise OSError(errno.ESHUTDOWN, "evicted", "/lustre")
+        main.make_parser = fail
+        sys.exit(main.main(["ls"], {}))
+    """
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "cannot use '/lustre': evicted" in done.stderr
+
+
 def test_debug_shows_the_traceback(megalfs: Megalfs) -> None:
     assert "Traceback" in megalfs.run("info", "missing", "--debug").err
     assert "Traceback" not in megalfs.run("info", "missing").err

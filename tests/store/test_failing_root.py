@@ -54,7 +54,7 @@ def unreadable(pattern, code=errno.EIO, calls=READS):
         yield
 
 
-@pytest.mark.parametrize("code", [errno.EIO, errno.ETIMEDOUT])
+@pytest.mark.parametrize("code", [errno.EIO, errno.ETIMEDOUT, errno.ESHUTDOWN])
 @pytest.mark.parametrize("pattern", ["places/*.json", "places", "names/*"])
 def test_a_repair_keeps_the_index_if_it_cannot_read_a_record(store, pattern, code):
     before = store.blobs()
@@ -68,12 +68,13 @@ def test_a_repair_keeps_the_index_if_it_cannot_read_a_record(store, pattern, cod
 def test_a_found_file_stays_the_users(store, tmp_path, size, pattern):
     (path := tmp_path / "weights").write_bytes(bytes(size))
     note_found(store.root, path)
-    with unreadable(pattern), pytest.raises(StoreError, match="input/output error"):
-        is_found(store.root, path)
-    with unreadable(pattern, errno.EACCES), pytest.raises(NotAuthorisedError):
-        is_found(store.root, path)
-    with unreadable("weights", calls=[(Path, "stat")]):
-        assert is_found(store.root, path)
+    for code in (errno.EIO, errno.ESHUTDOWN, errno.ESTALE, errno.EACCES):
+        kind = NotAuthorisedError if code == errno.EACCES else StoreError
+        with unreadable(pattern, code), pytest.raises(kind, match=os.strerror(code).lower()):
+            is_found(store.root, path)
+    for code in (errno.EIO, errno.ESHUTDOWN, errno.ESTALE):
+        with unreadable("weights", code, calls=[(Path, "stat")]):
+            assert is_found(store.root, path)
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.EDQUOT, errno.EACCES])
