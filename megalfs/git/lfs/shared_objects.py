@@ -67,7 +67,7 @@ class SharedLfs:
         try:
             repo = self._repos.served(name)
             if not is_for_us:
-                check_present(repo)
+                check_present(repo, self._repos)
         except MountHangError:
             raise
         except MegalfsError:

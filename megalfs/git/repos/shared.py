@@ -273,17 +273,17 @@ def refs_stamp(git_dir: Path) -> tuple[tuple[str, int | str], ...]:
 
 
 def check_present(repo: Repo, repos: Repos | None = None) -> None:
-    """Raises a MegalfsError if a repository is gone or replaced, or its disk fails. Peers may see the text. Blocks.
+    """Raises a MegalfsError if a repository is gone or its disk fails. Peers may see the text. Blocks.
 
     Args:
-        repos: lets a new clone pass by its signed commits, before `keep_mark` has seen it.
+        repos: also refuse an unrelated repository at the path.
     """
 
     def check() -> None:
         with using(repo.path, name=repo.name):
             if not exists(Path(repo.path, "HEAD")):
                 raise NotFoundError(f"the repository {repo.name!r} is no longer at its path")
-            if not (repo.is_external or exists(_mark(repo))):
+            if repos is not None and not (repo.is_external or exists(_mark(repo))):
                 _check_related(repo, repos)
 
     watched(check)
@@ -306,7 +306,7 @@ def _set_mark(repo: Repo) -> None:
         _mark(repo).touch()
 
 
-def _check_related(repo: Repo, repos: Repos | None) -> None:
+def _check_related(repo: Repo, repos: Repos) -> None:
     """Raises NotFoundError unless a repository without a mark continues the shared history."""
     git_dir = Path(repo.path)
     if not os.access(git_dir, os.W_OK):  # it can have no mark, so a rewritten history would stay refused
@@ -314,7 +314,7 @@ def _check_related(repo: Repo, repos: Repos | None) -> None:
     with suppress(StoreError):
         if run_git(git_dir, "config", "--local", "--get", ROOT_KEY).strip() == repo.root.encode():
             return
-    known = [repo.root, *(repos.refs(repo.id).values() if repos else ())]
+    known = [repo.root, *repos.refs(repo.id).values()]
     with suppress(OSError):  # git filter-repo asks for a new clone, and may change every commit
         if set((git_dir / "filter-repo" / "commit-map").read_text("latin-1").split()).intersection(known):
             return

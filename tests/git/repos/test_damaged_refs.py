@@ -158,7 +158,7 @@ def test_another_repository_at_the_path_is_shared_only_on_request(ann):
     ann.user.commit(ann.work, "secret", "text")
     for use in (
         lambda: add_repository(ann.repos, ann.repo.creator, ann.work, readers_if_new=[]),  # an invitation
-        lambda: check_present(ann.repo),
+        lambda: check_present(ann.repo, ann.repos),
         lambda: has_updates(ann.repos, ann.repo),
         ann.sign,
     ):
