@@ -32,6 +32,7 @@ NODE_STARTS_MAX = 3  # more retries would not fix a wrong setting
 NODE_POLL_S = 0.02
 CONNECT_S_MAX = 5.0
 FINISH_S_MAX = 5.0  # for the notes about a push, such as that no other machine has its objects
+NAME_S_MAX = 10.0  # `git lfs ls-files` can hang after one of its git processes has failed
 TRIES_MAX = 4  # a node that ended while we waited is started again
 LINE_BYTES_MAX = 1 << 20
 CONFIG_BYTES_MAX = 64 << 10
@@ -517,8 +518,17 @@ def committed_files(*, is_settled: bool) -> list[tuple[str, str]]:
 
 def file_name(oid: str) -> str:
     """The file name of an object. It is looked up only for error messages."""
-    for argv in (("HEAD",), ("--all",)):
-        for line in (git("lfs", "ls-files", "--long", *argv) or "").splitlines():
+    import subprocess
+
+    for revision in ("HEAD", "--all"):
+        command, null = ["git", "lfs", "ls-files", "--long", revision], subprocess.DEVNULL
+        with subprocess.Popen(command, stdin=null, stdout=subprocess.PIPE, stderr=null) as listing:
+            try:
+                listed = listing.communicate(timeout=NAME_S_MAX)[0]
+            except subprocess.TimeoutExpired:
+                listing.terminate()  # git passes this signal on to git-lfs
+                break
+        for line in listed.decode("utf-8", "surrogateescape").splitlines():
             if line.startswith(oid):
                 return line[len(oid) + 3 :]
     return "a file of this repository"
