@@ -42,8 +42,16 @@ class Push:
     """One push to a remote, of some refs."""
 
     def __init__(
-        self, git: Git, remote: str, specs: Sequence[str] = (), *, is_everything: bool = False
+        self,
+        git: Git,
+        remote: str,
+        specs: Sequence[str] = (),
+        *,
+        is_everything: bool = False,
+        is_lfs: bool = False,
     ) -> None:
+        """`is_lfs` means `git lfs push`, which has its own rules for the target."""
+        self._is_lfs = is_lfs
         self._git = git
         self._remote = remote
         self._specs = [spec.lstrip("+").partition(":") for spec in specs]
@@ -59,7 +67,8 @@ class Push:
                 if {"-d", "--delete"} & set(words):
                     specs = [f":{spec}" for spec in specs]
                 specs = specs or _configured(git, remote, is_mirror="--mirror" in words)
-                return cls(git, remote, specs, is_everything=bool(EVERYTHING & set(words)))
+                is_lfs = words[0].endswith("git-lfs")
+                return cls(git, remote, specs, is_everything=bool(EVERYTHING & set(words)), is_lfs=is_lfs)
             fields = _read(f"/proc/{pid}/stat").rpartition(")")[2].split()
             if len(fields) < 2 or fields[1] in {"0", "1"}:
                 break
@@ -74,9 +83,34 @@ class Push:
         source, _, target = self._specs[0] if self._specs else ("HEAD", "", "")
         if "*" in source:
             return ""
+        if target.startswith(("refs/", "heads/", "tags/")):
+            return f"refs/{target.removeprefix('refs/')}"
+        local = (self._git("rev-parse", "--symbolic-full-name", source) or "").strip()
         if target:
-            return target if target.startswith("refs/") else f"refs/heads/{target}"
-        return (self._git("rev-parse", "--symbolic-full-name", source) or "").strip()
+            return f"refs/{'tags' if local.startswith('refs/tags/') else 'heads'}/{target}"
+        if self._specs and source in {"HEAD", "@"} and not self._is_lfs:
+            return local
+        return self._mapped(local) or self._upstream(local) or local
+
+    def _config(self, *argv: str) -> str:
+        return (self._git("config", *argv) or "").strip()
+
+    def _mapped(self, local: str) -> str:
+        """The target of a ref by `remote.NAME.push`; empty if that names none."""
+        for spec in [] if self._is_lfs else self._config("--get-all", f"remote.{self._remote}.push").split():
+            source, _, target = spec.lstrip("+").partition(":")
+            start, star, end = source.partition("*")
+            if source == local or (star and local.startswith(start) and local.endswith(end)):
+                target = (target or source).replace("*", local.removeprefix(start).removesuffix(end))
+                return target if target.startswith("refs/") else f"refs/heads/{target}"
+        return ""
+
+    def _upstream(self, local: str) -> str:
+        """The upstream of a branch, if `push.default` makes it the target."""
+        branch, mode = f"branch.{local.removeprefix('refs/heads/')}", self._config("push.default")
+        if self._is_lfs and mode in {"", "simple"} and self._config(f"{branch}.remote") == self._remote:
+            mode = "upstream"
+        return self._config(f"{branch}.merge") if mode in {"upstream", "tracking"} else ""
 
     def _sources(self, tips: Mapping[str, str] | None = None) -> list[str]:
         if self._is_everything:

@@ -141,7 +141,9 @@ class LfsSettings:
         included = {
             path.rpartition("/")[2] for path in self.git.get("include.path", ()) if f"/{CLONES}/" in path
         }
-        given = [each for each in self.git.get(key, ()) if clone_settings_name(each) not in included]
+        given = self.git.get(key, ())
+        if key == "lfs.url":  # the file sets no other URL
+            given = [each for each in given if clone_settings_name(each) not in included]
         return next(reversed(given), None)
 
     def rewritten(self, url: str, *, is_push: bool) -> str:

@@ -367,6 +367,8 @@ def test_what_a_push_sends() -> None:
     """The refs and paths follow from git's command line."""
 
     def git(*argv: str) -> str:
+        if argv[0] == "config":
+            return ""
         return "refs/heads/main\n" if argv[0] == "rev-parse" else f"a.txt\0{argv[-4]}\0"
 
     assert Push(git, "origin").ref == "refs/heads/main"

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from megalfs.git import lfs_agent, lfs_agent_push
+from megalfs.git.lfs.setup import clone_settings
 from megalfs.git.lfs_agent_push import Push
 from megalfs.git.lfs_settings import LfsSettings
 
@@ -69,6 +70,31 @@ def test_only_the_commits_that_git_sends_meet_locks(
     settings = LfsSettings({**SETTINGS, "remote.origin.url": ["./remote.git"]})
     refusal = Push.above(1, git, words.split(maxsplit=1)[0]).refusal(settings)
     assert refusal == ", ".join(f"{name} is locked by eve" for name in expected.split())
+
+
+def test_the_server_is_told_the_ref_that_git_lfs_would_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    def ref(command: str) -> str:
+        monkeypatch.setattr(lfs_agent_push, "_read", lambda _: f"{command} ".replace(" ", "\0"))
+        return Push.above(1, lfs_agent.git, "origin").ref
+
+    run("fast-import", given=commit("main", "a") + "reset refs/tags/v1\nfrom refs/heads/main\n")
+    run("config", "branch.main.remote", "origin")
+    run("config", "branch.main.merge", "refs/heads/up")
+    assert ref("git push origin main") == ref("git push origin main:heads/main") == "refs/heads/main"
+    assert ref("git push origin v1:v2") == "refs/tags/v2"
+    assert ref("git-lfs push origin main") == "refs/heads/up"
+    run("config", "push.default", "upstream")
+    assert ref("git push") == ref("git push origin main") == "refs/heads/up"
+    assert ref("git push origin HEAD") == "refs/heads/main"
+    run("config", "remote.origin.push", "refs/heads/*:refs/heads/ann/*")
+    assert ref("git push origin main") == "refs/heads/ann/main"
+
+
+def test_a_push_url_that_equals_the_clones_server_is_the_users() -> None:
+    url = "http://127.0.0.1:1/a.git/info/lfs"
+    included = str(clone_settings(url, Path("/root")))
+    settings = LfsSettings({"include.path": [included], "lfs.url": [url], "lfs.pushurl": [url]})
+    assert (settings.users("lfs.url"), settings.users("lfs.pushurl")) == (None, url)
 
 
 class Forge(BaseHTTPRequestHandler):
