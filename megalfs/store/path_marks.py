@@ -13,7 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.errors import MegalfsError, SpaceError, UsageError
+from megalfs.errors import MegalfsError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import (
     ABSENT,
@@ -140,12 +140,11 @@ def move_marks(root: Root, old: Path, new: Path) -> None:
 
 
 def move_found(root: Root, path: Path) -> None:
-    """Moves the note of a path that leads through a symlink to its real path."""
+    """Moves the note of a path that leads through a symlink to its real path. Raises as `note_found`."""
     if (name := _mark_name(path)) in _notes_of(root, path) and (real := real_path(path)) != path:
         if is_noted := is_found(root, path):
-            with suppress(SpaceError):  # a full disk must not stop `gc`
-                note_found(root, real)
-        if is_found(root, real) == is_noted:  # else the new note could not be written
+            note_found(root, real)
+        if is_found(root, real) == is_noted:  # else the root is read-only
             with suppress(MegalfsError, OSError):
                 _replace_note(root, name, "")
 

@@ -319,7 +319,7 @@ def _has_all_files(store: Store, version: Version) -> bool:
         if store.holds(Oid.parse(version.oid)):
             raise StoreError(f"cannot open the list of the files of {version.path}") from error
     except MegalfsError as error:
-        if isinstance(error, BusyError | StoreError):
+        if isinstance(error, BusyError | SpaceError | StoreError):
             raise
     return False
 

@@ -13,13 +13,15 @@ import pytest
 from hub_nodes import oid_of
 
 from megalfs.core.signing import SigningKey
-from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, StoreError
+from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, SpaceError, StoreError
 from megalfs.git.lfs.trackers import RepositoryTrackers
 from megalfs.git.lfs.unsynced import Unsynced
 from megalfs.store.blobs import Store
 from megalfs.store.database import Connection
 from megalfs.store.hf_found import take_up_found
 from megalfs.store.hf_lists import _LISTS, sweep_lists
+from megalfs.store.key_log import KeyLog
+from megalfs.store.moves import follow_move
 from megalfs.store.naming import known_records
 from megalfs.store.path_marks import is_found, mark_unpublished, note_found
 from megalfs.store.publishing import publish_link
@@ -84,6 +86,22 @@ def test_a_found_file_is_not_recorded_without_its_note(store, tmp_path, code):
         take_up_found(store, path, oid_of(b"weights"), is_shared=True)
     assert take_up_found(store, path, oid_of(b"weights"), is_shared=True)
     assert is_found(store.root, path)
+
+
+def test_a_moved_file_stays_the_users_on_a_full_root(store, tmp_path):
+    (path := tmp_path / "old/weights").parent.mkdir()
+    path.write_bytes(b"weights")
+    assert take_up_found(store, path, oid_of(b"weights"), is_shared=True)
+    path.parent.symlink_to(new := path.parent.rename(tmp_path / "new"))
+    with pytest.MonkeyPatch.context() as patch, suppress(SpaceError):
+        patch.setattr(KeyLog, "put", MagicMock(side_effect=OSError(errno.ENOSPC, "")))
+        follow_move(store, path.parent)
+    assert not store.may_replace(new / "weights")
+    follow_move(store, path.parent)
+    assert (store.oid_at(new / "weights"), is_found(store.root, new / "weights")) == (
+        oid_of(b"weights"),
+        True,
+    )
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.EACCES])
