@@ -103,7 +103,8 @@ _FORWARDED_HEADERS = frozenset(
     {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
 )
 _PATHS = ("/api/", "/v1/reconstructions/", "/v2/", "/oauth/", "/papers/")
-_OF_THE_DISK = (OSError, StoreError, SpaceError, BusyError)
+# The Hub's refusal of a token is a NotAuthorisedError too, so catch HubStatusError first.
+_OF_THE_DISK = (OSError, StoreError, SpaceError, BusyError, NotAuthorisedError)
 
 
 class HubGateway:
@@ -330,6 +331,8 @@ class HubGateway:
         async with signs_of_life(request):
             try:
                 reply = await in_daemon_thread(hub.ask, path)
+            except HubStatusError:
+                raise
             except _OF_THE_DISK:
                 reply = await in_daemon_thread(Hub(hub.url, hub.token, hub.proxies).ask, path)
         if (asked := revision_of(path)) is not None:
@@ -363,6 +366,8 @@ class HubGateway:
         repo = HfRepo.parse(request.match_info["repo"])
         try:
             return await self._listed_file(request, repo)
+        except HubStatusError:
+            raise
         except _OF_THE_DISK as error:  # without a node, the client would not need the root
             if not _can_repeat(request):
                 raise

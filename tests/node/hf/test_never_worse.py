@@ -29,6 +29,7 @@ from megalfs.node.hf.answers import KnownHub
 from megalfs.node.hf.stream import HubStream
 from megalfs.node.node import PeerNode
 from megalfs.store.blobs import Store
+from megalfs.store.files import mapped_error
 from megalfs.store.partial import Partial
 
 WEIGHTS = Random(6).randbytes(3 << 20)
@@ -70,7 +71,7 @@ def test_a_cache_that_cannot_be_written(tmp_path: Path, upstream: StandInHub) ->
     play(tmp_path, upstream, scene)
 
 
-@pytest.mark.parametrize("fault", ["index", "repos.sqlite", "disk"])
+@pytest.mark.parametrize("fault", ["index", "permission", "repos.sqlite", "disk"])
 def test_a_root_that_cannot_be_used(tmp_path, upstream, monkeypatch, fault):
     fill_cache(tmp_path / "ann/hub", "acme/minilm", upstream.repositories["models/acme/minilm"])
     upstream.add("acme/gated", {"model.safetensors": b"gated"}, is_gated=True)
@@ -80,6 +81,9 @@ def test_a_root_that_cannot_be_used(tmp_path, upstream, monkeypatch, fault):
         with monkeypatch.context() as patch:
             if fault == "index":
                 patch.setattr(node.store.index, "_current", Mock(side_effect=SpaceError("no space")))
+            elif fault == "permission":
+                refused = mapped_error(OSError(errno.EACCES, ""), "cannot open the index")
+                patch.setattr(node.store.index, "_current", Mock(side_effect=refused))
             elif fault == "disk":
                 for name in ("others.exists", "answers.HubAnswers._withdraw"):
                     patch.setattr(f"megalfs.node.hf.{name}", Mock(side_effect=OSError(errno.EIO, "")))
