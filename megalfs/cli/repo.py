@@ -450,7 +450,7 @@ def _change_writers(context: Context, *, is_added: bool) -> int:
 
 def _remove(context: Context) -> int:
     from megalfs.git.repos.bundle_access import withdraw_bundles
-    from megalfs.git.repos.shared import find_repository
+    from megalfs.git.repos.shared import find_repository, remove_mark
     from megalfs.store.blobs import Store
 
     with _open(context, create=False) as repos:
@@ -462,6 +462,7 @@ def _remove(context: Context) -> int:
             repos.remove(repo.id)
             withdraw_bundles(store, repos, repo)
     _wake(context)
+    remove_mark(repo)
     context.ui.note(f"{repo.name} is no longer shared; its files are where they were")
     return 0
 

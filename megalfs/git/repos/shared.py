@@ -27,7 +27,7 @@ from megalfs.store.files import (
     sync_files,
     write_atomic,
 )
-from megalfs.store.mounts import using, watched
+from megalfs.store.mounts import hangs, using, watched
 from megalfs.store.repos import Repo, Repos
 
 DEFAULT_BRANCH = "refs/heads/main"
@@ -294,6 +294,13 @@ def keep_mark(repos: Repos, repo: Repo) -> None:
     if not exists(_mark(repo)):
         _check_related(repo, repos)
         _set_mark(repo)
+
+
+def remove_mark(repo: Repo) -> None:
+    """Removes the mark of a repository that is no longer shared, unless its disk fails or hangs."""
+    if not (repo.is_external or hangs(repo.path)):
+        with suppress(OSError):
+            _mark(repo).unlink()
 
 
 def _mark(repo: Repo) -> Path:

@@ -454,7 +454,9 @@ def test_a_copy_is_marked_when_its_owner_stops_sharing(new: New) -> None:
     path = one.repository()
     one.share(path)
     two.until("tiny", here=True, removed=False)
+    assert list(path.glob(".git/megalfs-*"))
     one.megalfs.ok("repo", "remove", "tiny")
+    assert not list(path.glob(".git/megalfs-*"))
     two.until("tiny", here=True, removed=True)
     assert "  external, state 1, no longer shared by its owner\n" in two.megalfs.ok("repo", "list").out
     one.share(path)
