@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from megalfs.core.repos.repo_state import SignedState
 from megalfs.core.repos.repoid import RepoId
 from megalfs.store.repo_db import RepoDb
 
 STATES_KEPT = 64  # for each repository: fills the gaps of a node that missed up to that many updates
+# One request reads its repository's state several times. Parsing checks the signature and every ref.
+_parse = lru_cache(maxsize=4)(SignedState.parse)
 
 
 class RepoStates:
@@ -55,4 +59,4 @@ class RepoStates:
     def _read(self, where: str, repo: RepoId, *values: object) -> list[SignedState]:
         query = f"SELECT record FROM states WHERE repo_id = ? AND {where}"  # noqa: S608 - our own constants
         rows = self._db.rows(query, str(repo), *values)
-        return [SignedState.parse(row[0]) for row in rows if isinstance(row[0], bytes)]
+        return [_parse(row[0]) for row in rows if isinstance(row[0], bytes)]
