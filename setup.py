@@ -17,11 +17,15 @@ import platform
 import shlex
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 from setuptools.errors import BaseError, CCompilerError
+from setuptools.modified import newer_group
 
 SANITIZE = ["-fsanitize=address,undefined", "-fno-omit-frame-pointer", "-g"]
 sanitize = SANITIZE if os.environ.get("MEGALFS_SANITIZE") else []
@@ -42,6 +46,7 @@ STARTER = "megalfs_ext.agent-starter"  # a program, not a module
 IS_RELEASE = bool(os.environ.get("MEGALFS_RELEASE"))
 OLD_GLIBC = [("MEGALFS_OLD_GLIBC", "1")]
 WARNINGS = ["-std=gnu11", "-Wall", "-Wextra"]
+COMPILERS_MAX = 8  # at a time; each takes up to 150 MB
 STRIPS = "megalfs_ext/cdc_strips.c"  # its first comment says why it wants aligned branches
 ALIGN_BRANCHES = ["-Wa,-mbranches-within-32B-boundaries", "-mbranches-within-32B-boundaries"]  # gcc, clang
 # Where shells look for the completion of `megalfs`, below the prefix that a wheel is installed to.
@@ -120,32 +125,36 @@ class Build(build_ext):
         self.extensions = built
 
     def build_extension(self, ext: Extension) -> None:
-        if ext.name != STARTER:
-            super().build_extension(self.with_aligned_branches(ext))
-            return
-        objects = self.compiler.compile(
-            ext.sources, self.build_temp, ext.define_macros, extra_postargs=WARNINGS
-        )
-        self.compiler.link_executable(
-            objects, self.get_ext_fullpath(STARTER), extra_postargs=ext.extra_link_args
-        )
+        if ext.name == KERNELS:
+            super().build_extension(self.with_objects(ext))
+        elif ext.name == STARTER:
+            objects = self.compiler.compile(
+                ext.sources, self.build_temp, ext.define_macros, extra_postargs=WARNINGS
+            )
+            self.compiler.link_executable(
+                objects, self.get_ext_fullpath(STARTER), extra_postargs=ext.extra_link_args
+            )
+        else:
+            super().build_extension(ext)
 
-    def with_aligned_branches(self, ext: Extension) -> Extension:
-        """Compiles STRIPS with its own option, and returns `ext` with that object. Old assemblers lack the option."""
-        if STRIPS not in ext.sources or platform.machine() != "x86_64":
+    def with_objects(self, ext: Extension) -> Extension:
+        """Compiles the sources in parallel, which setuptools does not. Returns `ext` with their objects instead."""
+        built, inputs = Path(self.get_ext_fullpath(ext.name)), [*ext.sources, *ext.depends]
+        if not self.force and built.exists() and not newer_group(inputs, built):
             return ext
-        for option in ALIGN_BRANCHES:
-            flags = [*ext.extra_compile_args, option]
-            try:
-                objects = self.compiler.compile([STRIPS], self.build_temp, extra_postargs=flags)
-            except CCompilerError:
-                continue
-            aligned = copy.copy(ext)
-            aligned.sources = [source for source in ext.sources if source != STRIPS]
-            aligned.depends = [*ext.depends, STRIPS]
-            aligned.extra_objects = objects
-            return aligned
-        return ext
+        linked = copy.copy(ext)
+        linked.sources, linked.depends = [], inputs
+        with ThreadPoolExecutor(min(os.cpu_count() or 1, COMPILERS_MAX)) as pool:
+            linked.extra_objects = list(pool.map(partial(self.object_of, ext), ext.sources))
+        return linked
+
+    def object_of(self, ext: Extension, source: str) -> str:
+        """Compiles one file. STRIPS gets its own option, unless the assembler is too old for that."""
+        run = partial(self.compiler.compile, [source], self.build_temp, ext.define_macros)
+        for option in ALIGN_BRANCHES if source == STRIPS and platform.machine() == "x86_64" else ():
+            with suppress(CCompilerError):
+                return str(run(extra_postargs=[*ext.extra_compile_args, option])[0])
+        return str(run(extra_postargs=ext.extra_compile_args)[0])
 
     def get_ext_filename(self, fullname: str) -> str:
         if fullname in {STARTER, STARTER.rpartition(".")[2]}:  # setuptools asks with and without the package
