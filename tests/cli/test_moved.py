@@ -9,6 +9,7 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from hub_nodes import oid_of
@@ -16,6 +17,7 @@ from processes import Megalfs, ask, wait_until
 from stand_in_hub import StandInHub
 
 from megalfs.core.node_key import NodeKey
+from megalfs.errors import SpaceError
 from megalfs.store.blobs import Store
 from megalfs.store.link_file import _reflink
 from megalfs.store.repos import Repos
@@ -277,6 +279,21 @@ def test_a_node_keeps_models_behind_a_symlink(ann, hub, moved_before):
     ann.ok("drop", *names)
     wait_until(lambda: ".versions" not in ann.ok("ls", "--json").out, "the files are forgotten")
     assert read(directory) == {}
+
+
+def test_a_full_root_does_not_make_a_moved_model_count_as_damaged(ann, hub, monkeypatch):
+    (directory := ann.directory / "models").mkdir()
+    ann.environ["MEGALFS_KEEP_DIR"] = str(directory)
+    hub.add("acme/minilm", FIRST)
+    node = ann.serve("node", "start", "--addr", "127.0.0.1:0")
+    ann.ok("keep", MODEL)
+    node.stop()
+    directory.symlink_to(directory.rename(ann.directory / "disk"))
+    with monkeypatch.context() as patch:
+        patch.setattr(Store, "add_place", Mock(side_effect=SpaceError("no space")))
+        with pytest.raises(SpaceError):
+            are_whole(ann)
+    assert are_whole(ann) == [True]
 
 
 def are_whole(user):
