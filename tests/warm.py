@@ -19,6 +19,7 @@ import gc
 import gettext
 import importlib
 import io
+import itertools
 import json
 import os
 import pkgutil
@@ -318,13 +319,16 @@ def _import_everything() -> None:
 
 
 def _warm_libraries() -> None:
-    """Fills the caches of `re`, `gettext` and OpenSSL. Otherwise each command fills them again."""
-    from megalfs.cli.main import make_parser
+    """Builds the parsers, and fills the caches of `re` and OpenSSL. Otherwise each command does that again."""
+    from megalfs.cli import main
     from megalfs.core.signing import SigningKey
     from megalfs.net.p2p.certificates import client_context
 
     gettext.find = cache(gettext.find)
-    make_parser().parse_args(["--root", "root", "pull", "target", "-o", "file", "--json"])
+    main.make_parser().parse_args(["--root", "root", "pull", "target", "-o", "file", "--json"])
+    main.make_parser = cache(main.make_parser)
+    for command in itertools.chain(*main.FAMILIES.values()):
+        main.make_parser(command)
     client_context(SigningKey(bytes(32)))
 
 
