@@ -12,6 +12,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from helpers_lfs import Person
 from helpers_p2p import P2pNode
 from hub_nodes import fill_cache
 from processes import Megalfs, ask, wait_until
@@ -230,8 +231,9 @@ def test_a_copy_is_cloned_while_the_owner_is_away(disk, pair):
     ann.megalfs.ok("verify")
 
 
-def test_an_accepted_push_stays(disk, pair, git_lfs):
+def test_an_accepted_push_stays(disk, pair, git_lfs, request):
     ann, eve = pair
+    request.addfinalizer(Person(eve.directory).kill_node)  # git-lfs starts it
     ann.share(bare := ann.repository(bare=True))
     ann.megalfs.ok("repo", "allow", "tiny", eve.key)
     eve.git("clone", ann.start().url(), "tiny")
