@@ -39,6 +39,7 @@ from megalfs.node.hf.passing import Passing
 from megalfs.node.hf.snapshots import show_new
 from megalfs.node.hf.spoiled import SpoiledFiles
 from megalfs.node.hf.stream import HubStream
+from megalfs.node.hf.unlisted import OF_THE_DISK
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.http.sending import open_whole
 from megalfs.node.pull.blob import joinable_pulls
@@ -50,6 +51,7 @@ from megalfs.store.files import real_path, sync_or_remove
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_users_blob
 from megalfs.store.hf_links import drop_broken_links
 from megalfs.store.link_file import link_file
+from megalfs.store.mounts import outages
 from megalfs.store.nfs import WriteCheck
 from megalfs.store.path_marks import is_found, note_writing
 from megalfs.store.stamp import Stamp
@@ -210,6 +212,13 @@ class HubFiles:
             if store.oid_at(cached) == file.oid or store.seems_unchanged(file.oid, cached):
                 self._cache.show(repo, wanted.commit.id, file)
 
+    async def must_pass(self, wanted: WantedFile) -> bool:
+        """Whether a file can only be `passed`: no list names it, or its cache hangs."""
+        if not wanted.is_listed:
+            return True
+        cache_hangs = outages() > 0 and await for_asker(self._found.would_wait, wanted.repo)
+        return cache_hangs and not wanted.is_hub_away
+
     async def blocks(
         self, wanted: WantedFile, start: int, stop: int, *, is_ahead: bool = False
     ) -> AsyncGenerator[bytes | FileBlock, None]:
@@ -221,17 +230,9 @@ class HubFiles:
         Raises:
             MegalfsError: no source has the bytes, or they are wrong.
         """
-        if (held := await self.held(wanted)) is not None:
-            with held:
-                if is_last := stop == held.size:
-                    await for_asker(self.link_into_cache, wanted)
-                async with self.one_copy(wanted, held.fileno(), is_last=is_last):
-                    for at in range(start, stop, BLOCK_BYTES):
-                        yield await for_asker(held.read, min(BLOCK_BYTES, stop - at), at)
-            return
         offset = start
         try:
-            async with aclosing(self._stored_blocks(wanted, start, stop, is_ahead=is_ahead)) as stored:
+            async with aclosing(self._local_blocks(wanted, start, stop, is_ahead=is_ahead)) as stored:
                 async for block in stored:
                     offset += len(block)
                     yield block
@@ -246,6 +247,23 @@ class HubFiles:
             async with aclosing(self.passed(wanted, offset, stop, is_ahead=is_ahead)) as passed:
                 async for block in passed:
                     yield block
+
+    async def _local_blocks(
+        self, wanted: WantedFile, start: int, stop: int, *, is_ahead: bool
+    ) -> AsyncGenerator[bytes | FileBlock, None]:
+        """Yields a range from a whole file, or else from its download."""
+        if (held := await self.held(wanted)) is None:
+            async with aclosing(self._stored_blocks(wanted, start, stop, is_ahead=is_ahead)) as stored:
+                async for block in stored:
+                    yield block
+            return
+        with held:
+            if is_last := stop == held.size:
+                with contextlib.suppress(*OF_THE_DISK):
+                    await for_asker(self.link_into_cache, wanted)
+            async with self.one_copy(wanted, held.fileno(), is_last=is_last):
+                for at in range(start, stop, BLOCK_BYTES):
+                    yield await for_asker(held.read, min(BLOCK_BYTES, stop - at), at)
 
     async def prove(self, wanted: WantedFile) -> None:
         """Downloads a file until its SHA-256 is right, if the node can store it.

@@ -25,13 +25,11 @@ from msgspec.structs import replace
 from megalfs.core.hf import MASK, CachedCommit, HfRepo, best_of, is_commit, is_provisional, merged
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import (
-    BusyError,
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
     OriginRefusedError,
     SpaceError,
-    StoreError,
     TemporaryError,
 )
 from megalfs.net import reach
@@ -69,7 +67,7 @@ from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.range_reads import RangeReads, joins_ranges, reads_parts
 from megalfs.node.hf.snapshots import show_new
 from megalfs.node.hf.spoiled import accepted_ranges, keeps_all_bytes
-from megalfs.node.hf.unlisted import describe, has_moved, is_verdict
+from megalfs.node.hf.unlisted import OF_THE_DISK, describe, has_moved, is_verdict
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.hf.xet import TOKEN_PATH, UNIT_PATH, XetReads
 from megalfs.node.http.callers import hides_its_page, is_from_here, may_steer, uid_of
@@ -80,7 +78,6 @@ from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
 from megalfs.node.threads import for_asker, in_daemon_thread
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_cache import HfCache
-from megalfs.store.mounts import outages
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -103,8 +100,6 @@ _FORWARDED_HEADERS = frozenset(
     {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
 )
 _PATHS = ("/api/", "/v1/reconstructions/", "/v2/", "/oauth/", "/papers/")
-# The Hub's refusal of a token is a NotAuthorisedError too, so catch HubStatusError first.
-_OF_THE_DISK = (OSError, StoreError, SpaceError, BusyError, NotAuthorisedError)
 
 
 class HubGateway:
@@ -333,7 +328,7 @@ class HubGateway:
                 reply = await in_daemon_thread(hub.ask, path)
             except HubStatusError:
                 raise
-            except _OF_THE_DISK:
+            except OF_THE_DISK:
                 reply = await in_daemon_thread(Hub(hub.url, hub.token, hub.proxies).ask, path)
         if (asked := revision_of(path)) is not None:
             self._loaded.was_asked_for(hub, *asked)
@@ -368,7 +363,7 @@ class HubGateway:
             return await self._listed_file(request, repo)
         except HubStatusError:
             raise
-        except _OF_THE_DISK as error:  # without a node, the client would not need the root
+        except OF_THE_DISK as error:  # without a node, the client would not need the root
             if not _can_repeat(request):
                 raise
             return await self._unlisted_file(request, repo, error)
@@ -405,7 +400,7 @@ class HubGateway:
                 if file.oid is None and wanted.is_hub_away:
                     # After a failed HEAD, transformers goes on without an optional file. A failed GET stops it.
                     await in_daemon_thread(self._read_small, wanted)
-            headers |= {"Content-Length": str(file.size), **self._xet.headers(request, repo, commit, file)}
+            headers |= {"Content-Length": str(file.size), **self._xet.headers(request, wanted)}
             return web.Response(headers=headers)
         return await self._content(request, wanted, headers)
 
@@ -438,7 +433,8 @@ class HubGateway:
         if wanted.file.etag:
             headers["ETag"] = f'"{wanted.file.etag}"'
         if request.method == "HEAD":
-            return web.Response(headers=headers | {"Content-Length": str(wanted.file.size)})
+            headers |= {"Content-Length": str(wanted.file.size), **self._xet.headers(request, wanted)}
+            return web.Response(headers=headers)
         log.warning("%s is passed to its client only: %s", escape_for_terminal(request.path), cause)
         return await self._content(request, wanted, headers)
 
@@ -596,8 +592,7 @@ class HubGateway:
         file, (start, stop) = wanted.file, span
         response = web.StreamResponse(status=status_code, headers=headers)
         response.content_length = stop - start
-        cache_hangs = outages() and await for_asker(self._found.would_wait, wanted.repo)
-        if not wanted.is_listed or (cache_hangs and not wanted.is_hub_away):
+        if await self._files.must_pass(wanted):
             return await self._stream(request, wanted, self._files.passed(wanted, start, stop), response)
         async with signs_of_life(request):
             content = await self._in_memory(wanted, is_whole=span == (0, file.size))
@@ -612,7 +607,7 @@ class HubGateway:
                     if was_here:
                         self._sent_at[wanted.repo] = self._node.now()
             if (held := await self._files.held(wanted)) is not None:
-                with suppress(*_OF_THE_DISK):
+                with suppress(*OF_THE_DISK):
                     await for_asker(self._files.link_into_cache, wanted)
         if held is not None:
             async with self._files.one_copy(wanted, held.fileno(), is_last=stop == file.size):

@@ -9,13 +9,15 @@ import re
 from contextlib import closing, suppress
 
 from megalfs.core.hf import Commit, HfFile, HfRepo, may_be_git_sha256
-from megalfs.errors import MegalfsError
+from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.net.hf import SMALL_BYTES_MAX, Hub, HubRefusalError
 from megalfs.net.http import Reply
 from megalfs.net.webseed import Origin
 from megalfs.node.hf.wanted import WantedFile
 
+# The Hub's refusal of a token is a NotAuthorisedError too, so catch HubStatusError first.
+OF_THE_DISK = (OSError, StoreError, SpaceError, BusyError, NotAuthorisedError)
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _VERDICTS = frozenset({"RepoNotFound", "RevisionNotFound", "GatedRepo"})
 
@@ -43,14 +45,14 @@ def file_in(reply: Reply, hub: Hub, place: str, path: str) -> HfFile:
     """The file that the headers of the URL `place` describe. Blocks."""
     etag = (reply.header("X-Linked-ETag") or reply.header("ETag")).removeprefix("W/").strip('"')
     file = HfFile(path, _size(hub, place, reply), etag)
-    if etag == reply.header("X-Xet-Hash"):
+    if etag == (xet_hash := reply.header("X-Xet-Hash")):
         return HfFile(path, file.size, etag, xet_hash=etag)
     if not _SHA256.match(etag):
         return file
     is_unclear = may_be_git_sha256(reply.header("X-Repo-Commit"), file.size)
     if is_unclear and file.has_content(hub.ask(place, bytes_max=SMALL_BYTES_MAX).body):
         return file
-    return HfFile(path, file.size, etag, Oid.parse(etag))
+    return HfFile(path, file.size, etag, Oid.parse(etag), xet_hash if _SHA256.match(xet_hash) else "")
 
 
 def has_moved(hub: Hub, repo: HfRepo, revision: str, path: str, commit: str) -> bool:

@@ -16,6 +16,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 from aiohttp import web
 from msgspec import Struct
@@ -23,15 +24,16 @@ from msgspec.structs import replace
 
 from megalfs.core.hf import MASK, HfRepo
 from megalfs.errors import MegalfsError
+from megalfs.net.hf import Hub, HubStatusError
 from megalfs.node.events import tell
 from megalfs.node.hf.files import HubFiles
 from megalfs.node.hf.forwarding import forward
+from megalfs.node.hf.unlisted import OF_THE_DISK, describe
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile
-    from megalfs.net.hf import Hub
 
 HTTP_BYTES_MAX = 50_000_000_000  # clients refuse larger files over plain HTTP
 CHUNK_BYTES = 64 << 10  # clients refuse chunks of more than 128 KiB
@@ -53,6 +55,7 @@ class _Grant(Struct, frozen=True):
     commit: Commit
     at: float
     files: dict[str, HfFile]  # by Xet hash
+    is_listed: bool  # as in `WantedFile`
 
 
 class XetReads:
@@ -77,25 +80,28 @@ class XetReads:
         self._grants: OrderedDict[str, _Grant] = OrderedDict()
 
     @staticmethod
-    def headers(request: web.Request, repo: HfRepo, commit: Commit, file: HfFile) -> dict[str, str]:
+    def headers(request: web.Request, wanted: WantedFile) -> dict[str, str]:
         """The headers that make clients use Xet for a file that is too large for plain HTTP."""
+        repo, file, revision = wanted.repo, wanted.file, quote(wanted.commit.id, safe="")
         if file.size <= HTTP_BYTES_MAX:
             return {}
-        place = f"{request.scheme}://{request.host}/api/{repo.kind}/{repo.name}/xet-read-token/{commit.id}"
+        place = f"{request.scheme}://{request.host}/api/{repo.kind}/{repo.name}/xet-read-token/{revision}"
+        if not wanted.is_listed:
+            place += f"?path={quote(file.path, safe='')}"
         return {"X-Xet-Hash": xet_name(file), "Link": f'<{place}>; rel="xet-auth"'}
 
     async def token(self, request: web.Request, hub: Hub) -> web.Response:
         """Issues a token for the files of a commit. It works at this node only, while the client has access."""
         repo = HfRepo.parse(f"{request.match_info['kind']}/{request.match_info['repo']}")
-        commit = await in_daemon_thread(hub.commit, repo, request.match_info["revision"])
-        commit, files = await in_daemon_thread(hub.listing, repo, commit)
+        revision, path = request.match_info["revision"], request.query.get("path")
+        commit, files, is_listed = await in_daemon_thread(_files_of, hub, repo, revision, path)
         if any(file.is_xet_only for file in files):
             return await forward(request, hub)
         if files:
             await self._admit(WantedFile(hub, repo, commit, max(files, key=lambda file: file.size)))
         named = {xet_name(file): file for file in files if file.oid is not None}
         grant, expires = secrets.token_urlsafe(24), int(time.time()) + GRANT_S  # noqa: TID251 - for the client
-        self._grants[grant] = _Grant(hub, repo, commit, self._now(), named)
+        self._grants[grant] = _Grant(hub, repo, commit, self._now(), named, is_listed)
         if len(self._grants) > GRANTS_MAX:
             self._grants.popitem(last=False)
         url = f"{request.scheme}://{request.host}"
@@ -151,7 +157,8 @@ class XetReads:
         response = web.StreamResponse(status=206)
         response.headers["Content-Range"] = f"bytes {first}-{first + length - 1}/{UNIT_CHUNKS * whole}"
         response.content_length = length
-        async with aclosing(self._files.blocks(wanted, start, stop, is_ahead=True)) as blocks:
+        source = self._files.passed if await self._files.must_pass(wanted) else self._files.blocks
+        async with aclosing(source(wanted, start, stop, is_ahead=True)) as blocks:
             left = b""
             await response.prepare(request)
             try:
@@ -173,12 +180,35 @@ class XetReads:
         found = self._grants[grant]
         if name not in found.files:
             raise web.HTTPNotFound
-        commit = replace(found.commit, is_restricted=True) if self._is_closed(found.repo) else found.commit
-        wanted = WantedFile(found.hub, found.repo, commit, found.files[name])
+        try:
+            is_closed = self._is_closed(found.repo)
+        except OF_THE_DISK:
+            is_closed = True
+        commit = replace(found.commit, is_restricted=True) if is_closed else found.commit
+        wanted = WantedFile(found.hub, found.repo, commit, found.files[name], is_listed=found.is_listed)
         await self._admit(wanted)
         if self._files.is_spoiled(wanted.oid, since=found.at):
             raise web.HTTPConflict(text="a source sent wrong bytes of this file; download it again")
         return wanted
+
+
+def _files_of(hub: Hub, repo: HfRepo, revision: str, path: str | None) -> tuple[Commit, list[HfFile], bool]:
+    """The commit and files of a grant, and whether they count as listed. Blocks.
+
+    Args:
+        path: the only file, which its own URL describes.
+    """
+    if path is not None:
+        wanted, _ = describe(hub, repo, revision, path)
+        return wanted.commit, [wanted.file], False
+    try:
+        return *hub.listing(repo, hub.commit(repo, revision)), True
+    except HubStatusError:
+        raise
+    except OF_THE_DISK:
+        plain = Hub(hub.url, hub.token, hub.proxies)
+        commit, files = plain.listing(repo, plain.commit(repo, revision))
+        return replace(commit, is_restricted=True), files, False
 
 
 def xet_name(file: HfFile) -> str:

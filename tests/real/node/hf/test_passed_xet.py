@@ -1,0 +1,73 @@
+"""Clients that download through Xet get their files from a node that cannot store or list them."""
+
+import asyncio
+import errno
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+from hf_clients import hf_client
+from hub_nodes import hub_node
+from stand_in_hub import READER, StandInHub
+
+from megalfs.errors import SpaceError
+from megalfs.node.hf import xet
+from megalfs.store.hf_found import FoundModels
+
+NAME, FILE, WEIGHTS = "acme/huge", "Q8 0/model+1.gguf", Random(1).randbytes(3 << 20)
+LOAD = f"from huggingface_hub import *; hf_hub_download({NAME!r}, {FILE!r}, local_dir='here')"
+
+
+@pytest.fixture
+def hub():
+    with StandInHub().running() as hub:
+        hub.add(NAME, {"config.json": b"{}", FILE: WEIGHTS}, is_gated=True)
+        yield hub
+
+
+def break_node(fault, node, hub, patch):
+    if fault == "index":
+        patch.setattr(node.store.index, "_current", Mock(side_effect=SpaceError("no space")))
+    elif fault == "root":
+        for name in ("others.exists", "answers.HubAnswers._withdraw"):
+            patch.setattr(f"megalfs.node.hf.{name}", Mock(side_effect=OSError(errno.EIO, "")))
+    elif fault == "hanging cache":
+        patch.setattr("megalfs.node.hf.files.outages", lambda: 1)
+        patch.setattr(FoundModels, "would_wait", lambda *_: True)
+    else:
+        hub.refuses, hub.refusal, hub.refuses_below = 10**6, 404, "/api/models/"
+
+
+def through_a_node(tmp_path, hub, fault, use, version="2.x"):
+    """Calls `use` with a client. Returns whether a node that has this fault sent bytes through Xet."""
+
+    async def run():
+        async with hub_node(tmp_path / "node", hub.url) as node:
+            client = hf_client(
+                tmp_path / "client", f"http://127.0.0.1:{node.port}", version, environ={"HF_TOKEN": READER}
+            )
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(xet, "tell", told := Mock())
+                break_node(fault, node, hub, patch)
+                await asyncio.to_thread(use, client)
+            return told.called
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize(("fault", "version"), [("root", "2.x"), ("api", "2.x"), ("index", "0.36")])
+def test_a_file_that_is_too_large_for_http(tmp_path, hub, monkeypatch, fault, version):
+    monkeypatch.setattr(xet, "HTTP_BYTES_MAX", 1 << 20)
+    assert through_a_node(tmp_path, hub, fault, lambda client: client.ok("python", "-c", LOAD), version)
+    assert (tmp_path / "client/here" / FILE).read_bytes() == WEIGHTS
+
+
+@pytest.mark.parametrize("fault", ["root", "index", "hanging cache"])
+def test_a_commit_that_the_client_listed_at_the_hub(tmp_path, hub, fault):
+    def use(client):
+        client.ok("hf", "download", NAME, "--include", "config.json", HF_ENDPOINT=hub.url)
+        client.ok("hf", "download", NAME)
+
+    assert through_a_node(tmp_path, hub, fault, use)
+    assert [path.read_bytes() for path in (tmp_path / "client").rglob("*.gguf")] == [WEIGHTS]
+    assert not list((tmp_path / "node").glob("hub/*/blobs/*"))
