@@ -28,7 +28,7 @@ from megalfs.core.bitfield import Run
 from megalfs.core.codec import DATA_FRAME_BYTES, Decoder, encode
 from megalfs.core.growing import Growing
 from megalfs.core.messages import Data
-from megalfs.errors import MegalfsError, RemoteProtocolError, StoreError, TemporaryError
+from megalfs.errors import MegalfsError, RemoteProtocolError, StoreError, TemporaryError, shortage
 from megalfs.formats.ids import ManifestId
 from megalfs.net.limiter import Limiter
 from megalfs.net.sealed import BLOCK_BYTES_MAX, HEAD_BYTES, SALT_BYTES, TAG_BYTES, Seal, Ticket
@@ -416,7 +416,8 @@ class SendLane(threading.Thread):
             abort(self._lane.sock)
             raise
         except OSError as error:
-            if error.errno in DISK_ERRORS:
+            is_of_socket = self._stopping.is_set() or error.errno in {errno.EPIPE, errno.ECONNRESET}
+            if error.errno in DISK_ERRORS or not (is_of_socket or _can_read(upload)):
                 upload.source.spoil()
             raise TemporaryError(f"the connection broke: {error.strerror or error}") from error
         finally:
@@ -436,6 +437,18 @@ class SendLane(threading.Thread):
             if sent == 0:
                 raise StoreError("the file ends before the requested pieces")
             offset += sent
+
+
+def _can_read(upload: LaneUpload) -> bool:
+    """False if the disk refuses a run. `sendfile` does not say which end failed, and NFS uses a socket's codes."""
+    stop = upload.offset + upload.size
+    try:
+        with upload.source.reading() as fd:
+            for at in range(upload.offset, stop, SEND_BLOCK_BYTES):
+                os.pread(fd, min(SEND_BLOCK_BYTES, stop - at), at)
+    except OSError as error:
+        return error.errno == errno.EBADF or bool(shortage(error))
+    return True
 
 
 def ignore(_: int) -> None:

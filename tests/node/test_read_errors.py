@@ -9,15 +9,17 @@ from http.client import IncompleteRead
 from itertools import count
 from pathlib import Path
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 from hub_nodes import fill_cache, get, hub_node
-from nodes import keeper, publish, running, until
+from nodes import keeper, place, publish, running, until
 from stand_in_hub import StandInHub
 
+from megalfs import pull_async
 from megalfs.cli.main import main
 from megalfs.core.keep import Version
-from megalfs.errors import MegalfsError
+from megalfs.errors import MegalfsError, StoreError
 from megalfs.store.blobs import Store
 from megalfs.store.files import real_path
 from megalfs.store.gc import collect
@@ -86,6 +88,26 @@ def test_a_file_is_served_again_after_read_errors(tmp_path, monkeypatch, caplog,
 
     asyncio.run(run())
     assert "holds other bytes" not in caplog.text
+
+
+@pytest.mark.parametrize("code", [errno.EBADMSG, errno.ETIMEDOUT, errno.ESHUTDOWN], ids=errno.errorcode.get)
+def test_a_lane_withdraws_an_unreadable_file(tmp_path, monkeypatch, code):
+    """ext4 reports a bad checksum, a soft NFS mount a time-out, and Lustre an eviction."""
+    monkeypatch.setattr(os, "sendfile", lambda out, fd, at, size: os.write(out, os.pread(fd, size, at)))
+    monkeypatch.setattr(
+        "megalfs.node.http.sending._send_file", by_http := AsyncMock(side_effect=StoreError(""))
+    )
+
+    async def run():
+        async with running(tmp_path / "root") as node:
+            oid = publish(node, tmp_path / "model", WEIGHTS).link.oid
+            options = {"peer": str(place(node)), "root": tmp_path / "bob", "discover": False}
+            with failing(tmp_path / "model", code), pytest.raises(MegalfsError):
+                await pull_async(str(oid), tmp_path / "copy", **options)
+            assert not node.store.holds(oid)
+
+    asyncio.run(run())
+    assert not by_http.called, "the pull's last resort found the file"
 
 
 def test_a_bad_sector_is_not_read_by_every_scan(tmp_path, monkeypatch):
