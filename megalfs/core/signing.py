@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import hmac
 import re
 from collections.abc import Iterable
 from functools import lru_cache
@@ -58,6 +59,11 @@ class SigningKey(Struct, frozen=True):
     def sign(self, kind: str, payload: bytes) -> bytes:
         """64 bytes over `megalfs:<kind>:v1` NUL payload."""
         return _private_key(self.seed).sign(_message(kind, payload))
+
+    def derive(self, purpose: str) -> bytes:
+        """A secret of 32 bytes for one purpose: HKDF-SHA256 (RFC 5869) of the seed."""
+        extracted = hmac.digest(bytes(32), self.seed, "sha256")
+        return hmac.digest(extracted, f"megalfs:{purpose}:v1\x01".encode(), "sha256")
 
     def sign_bare(self, message: bytes) -> bytes:
         """Signs a message of another protocol, which must not look like one of ours."""

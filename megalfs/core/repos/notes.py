@@ -16,7 +16,6 @@ Our own notes have three more tags, which other clients pass on:
 from __future__ import annotations
 
 import hashlib
-import hmac
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Annotated
@@ -187,9 +186,8 @@ _BINDING = "persona"  # the kind of signature that binds a Nostr key to a node k
 
 
 def nostr_secret(private: SigningKey) -> bytes:
-    """HKDF-SHA256 (RFC 5869) of the node's seed: 32 bytes."""
-    extracted = hmac.digest(bytes(32), private.seed, "sha256")
-    return hmac.digest(extracted, b"megalfs:nostr:v1\x01", "sha256")
+    """The node's Nostr key."""
+    return private.derive("nostr")
 
 
 def _id(pubkey: str, created_at: int, kind: int, tags: Sequence[Tag], content: str) -> bytes:

@@ -121,7 +121,7 @@ class HubGateway:
         self._data_sets = DataSetFiles(node, cache, found)
         self._lists = FileLists(found)
         self._recalled: dict[object, tuple[float, _Listing]] = {}  # by commit and client, with its expiry
-        self._xet = XetReads(self._files, self._check_access, self._others.is_closed, node.now)
+        self._xet = XetReads(node, self._files, self._hub_for, self._check_access, self._others.is_closed)
         anonymous = KnownHub(self._url, proxies=proxies, answers=self._answers)
         self._loaded = LoadedModels(node, found, self._others, anonymous)
         # by token's SHA-256, repository and path
@@ -270,7 +270,9 @@ class HubGateway:
     def _hub(self, request: web.Request) -> KnownHub:
         """The Hub, as this client sees it."""
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
-        token = token.strip() if scheme.lower() == "bearer" else ""
+        return self._hub_for(request, token.strip() if scheme.lower() == "bearer" else "")
+
+    def _hub_for(self, request: web.Request, token: str) -> KnownHub:
         return KnownHub(
             self._url,
             token,

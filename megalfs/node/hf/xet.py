@@ -10,52 +10,39 @@ from __future__ import annotations
 
 import hashlib
 import re
-import secrets
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from aiohttp import web
-from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, HfRepo
+from megalfs.core.hf import HfRepo
 from megalfs.errors import MegalfsError
-from megalfs.net.hf import Hub, HubStatusError
+from megalfs.net.hf import Hub
 from megalfs.node.events import tell
 from megalfs.node.hf.files import HubFiles
 from megalfs.node.hf.forwarding import forward
-from megalfs.node.hf.unlisted import OF_THE_DISK, describe
+from megalfs.node.hf.unlisted import OF_THE_DISK
 from megalfs.node.hf.wanted import WantedFile
+from megalfs.node.hf.xet_grants import Grants, Scope, look_up, xet_name
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
-    from megalfs.core.hf import Commit, HfFile
+    from megalfs.node.node import PeerNode
 
 HTTP_BYTES_MAX = 50_000_000_000  # clients refuse larger files over plain HTTP
 CHUNK_BYTES = 64 << 10  # clients refuse chunks of more than 128 KiB
 HEADER_BYTES = 8
 UNIT_CHUNKS = 512
 UNIT_BYTES = UNIT_CHUNKS * CHUNK_BYTES
-GRANT_S = 3600
-GRANTS_MAX = 1024
+RENEW_S = 3600  # then clients ask for a new token
 TOKEN_PATH = "/api/{kind}/{repo:.+?}/xet-read-token/{revision}"  # noqa: S105 - a path
 UNIT_PATH = "/api/xet/{grant}/{hash}/{unit:[0-9]{1,9}}"
 _RANGE = re.compile(r"bytes=([0-9]{1,18})-([0-9]{0,18})\Z")
-
-
-class _Grant(Struct, frozen=True):
-    """A client's permission to read one commit, issued at `at`."""
-
-    hub: Hub
-    repo: HfRepo
-    commit: Commit
-    at: float
-    files: dict[str, HfFile]  # by Xet hash
-    is_listed: bool  # as in `WantedFile`
 
 
 class XetReads:
@@ -63,21 +50,24 @@ class XetReads:
 
     def __init__(
         self,
+        node: PeerNode,
         files: HubFiles,
+        hub_for: Callable[[web.Request, str], Hub],
         admit: Callable[[WantedFile], Awaitable[None]],
         is_closed: Callable[[HfRepo], bool],
-        now: Callable[[], float],
     ) -> None:
         """
         Args:
+            hub_for: returns the Hub as a client with a given Hub token sees it.
             admit: raises if the client may not read a file.
             is_closed: whether a repository is known to be gated or private by now.
         """
         self._files = files
         self._admit = admit
         self._is_closed = is_closed
-        self._now = now
-        self._grants: OrderedDict[str, _Grant] = OrderedDict()
+        self._hub_for = hub_for
+        self._now = node.now
+        self._grants = Grants(node.key)
 
     @staticmethod
     def headers(request: web.Request, wanted: WantedFile) -> dict[str, str]:
@@ -93,17 +83,15 @@ class XetReads:
     async def token(self, request: web.Request, hub: Hub) -> web.Response:
         """Issues a token for the files of a commit. It works at this node only, while the client has access."""
         repo = HfRepo.parse(f"{request.match_info['kind']}/{request.match_info['repo']}")
-        revision, path = request.match_info["revision"], request.query.get("path")
-        commit, files, is_listed = await in_daemon_thread(_files_of, hub, repo, revision, path)
-        if any(file.is_xet_only for file in files):
+        scope = Scope(repo, request.match_info["revision"], request.query.get("path"))
+        found = await in_daemon_thread(look_up, hub, scope, self._now())
+        if any(file.is_xet_only for file in found.files.values()):
             return await forward(request, hub)
-        if files:
-            await self._admit(WantedFile(hub, repo, commit, max(files, key=lambda file: file.size)))
-        named = {xet_name(file): file for file in files if file.oid is not None}
-        grant, expires = secrets.token_urlsafe(24), int(time.time()) + GRANT_S  # noqa: TID251 - for the client
-        self._grants[grant] = _Grant(hub, repo, commit, self._now(), named, is_listed)
-        if len(self._grants) > GRANTS_MAX:
-            self._grants.popitem(last=False)
+        if found.files:
+            largest = max(found.files.values(), key=lambda file: file.size)
+            await self._admit(WantedFile(hub, repo, found.commit, largest))
+        grant = self._grants.issue(found, scope.path)
+        expires = int(time.time()) + RENEW_S  # noqa: TID251 - for the client
         url = f"{request.scheme}://{request.host}"
         token_headers = {
             "X-Xet-Cas-Url": url,
@@ -118,7 +106,7 @@ class XetReads:
             request.headers.get("Authorization", "").removeprefix("Bearer "),
             request.match_info["hash"],
         )
-        size = (await self._wanted(grant, name)).file.size
+        size = (await self._wanted(request, grant)).file.size
         found = _RANGE.match(request.headers.get("Range", ""))
         start = int(found[1]) if found else 0
         stop = min(int(found[2]) + 1, size) if found and found[2] else size
@@ -134,7 +122,8 @@ class XetReads:
                 "start": first * (CHUNK_BYTES + HEADER_BYTES),
                 "end": first * (CHUNK_BYTES + HEADER_BYTES) + length + HEADER_BYTES * (last - first) - 1,
             }
-            url = f"{request.scheme}://{request.host}/api/xet/{grant}/{name}/{unit}"
+            # Logs and the clients' errors show a path, but no query.
+            url = f"{request.scheme}://{request.host}/api/xet/-/{name}/{unit}?grant={quote(grant)}"
             terms.append({"hash": term, "unpacked_length": length, "range": chunks})
             places[term] = [{"url": url, "range": chunks, "url_range": octets}]
         return web.json_response(
@@ -143,7 +132,7 @@ class XetReads:
 
     async def unit(self, request: web.Request) -> web.StreamResponse:
         """Sends some chunks of a unit, each prefixed with its length."""
-        wanted = await self._wanted(request.match_info["grant"], request.match_info["hash"])
+        wanted = await self._wanted(request, request.query.get("grant", request.match_info["grant"]))
         begin, size = int(request.match_info["unit"]) * UNIT_BYTES, wanted.file.size
         found = _RANGE.match(request.headers.get("Range", ""))
         first, last = (int(found[1]), int(found[2] or 0)) if found else (0, 0)
@@ -174,46 +163,20 @@ class XetReads:
             await response.write_eof(b"".join(_framed(left)))
         return response
 
-    async def _wanted(self, grant: str, name: str) -> WantedFile:
-        if grant not in self._grants:
-            raise web.HTTPUnauthorized
-        found = self._grants[grant]
-        if name not in found.files:
+    async def _wanted(self, request: web.Request, grant: str) -> WantedFile:
+        found = await self._grants.find(grant, partial(self._hub_for, request))
+        if (file := found.files.get(request.match_info["hash"])) is None or file.oid is None:
             raise web.HTTPNotFound
         try:
             is_closed = self._is_closed(found.repo)
         except OF_THE_DISK:
             is_closed = True
         commit = replace(found.commit, is_restricted=True) if is_closed else found.commit
-        wanted = WantedFile(found.hub, found.repo, commit, found.files[name], is_listed=found.is_listed)
+        wanted = WantedFile(found.hub, found.repo, commit, file, is_listed=found.is_listed)
         await self._admit(wanted)
         if self._files.is_spoiled(wanted.oid, since=found.at):
             raise web.HTTPConflict(text="a source sent wrong bytes of this file; download it again")
         return wanted
-
-
-def _files_of(hub: Hub, repo: HfRepo, revision: str, path: str | None) -> tuple[Commit, list[HfFile], bool]:
-    """The commit and files of a grant, and whether they count as listed. Blocks.
-
-    Args:
-        path: the only file, which its own URL describes.
-    """
-    if path is not None:
-        wanted, _ = describe(hub, repo, revision, path)
-        return wanted.commit, [wanted.file], False
-    try:
-        return *hub.listing(repo, hub.commit(repo, revision)), True
-    except HubStatusError:
-        raise
-    except OF_THE_DISK:
-        plain = Hub(hub.url, hub.token, hub.proxies)
-        commit, files = plain.listing(repo, plain.commit(repo, revision))
-        return replace(commit, is_restricted=True), files, False
-
-
-def xet_name(file: HfFile) -> str:
-    """The Xet hash of a large file, or its SHA-256 if it has none."""
-    return str(file.oid) if file.xet_hash in {"", MASK} else file.xet_hash
 
 
 def _units(start: int, stop: int) -> Iterator[tuple[int, int, int]]:

@@ -1,16 +1,19 @@
-"""Clients that download through Xet get their files from a node that cannot store or list them."""
+"""Clients that download through Xet get their files from a node that restarts, or cannot store or list them."""
 
 import asyncio
 import errno
+from contextlib import closing
 from random import Random
 from unittest.mock import Mock
 
 import pytest
-from hf_clients import hf_client
+from hf_clients import RUN_S_MAX, hf_client
 from hub_nodes import hub_node
+from processes import Megalfs, wait_until
 from stand_in_hub import READER, StandInHub
 
 from megalfs.errors import SpaceError
+from megalfs.net.limiter import RateLimiter
 from megalfs.node.hf import xet
 from megalfs.store.hf_found import FoundModels
 
@@ -71,3 +74,19 @@ def test_a_commit_that_the_client_listed_at_the_hub(tmp_path, hub, fault):
     assert through_a_node(tmp_path, hub, fault, use)
     assert [path.read_bytes() for path in (tmp_path / "client").rglob("*.gguf")] == [WEIGHTS]
     assert not list((tmp_path / "node").glob("hub/*/blobs/*"))
+
+
+def test_a_download_outlasts_a_restart_of_the_node(tmp_path, hub):
+    hub.limiter = RateLimiter(1 << 20)
+    with closing(Megalfs(tmp_path / "ann", environ={"MEGALFS_HUB_UPSTREAM": hub.url})) as ann:
+        node = ann.serve("node", "start")
+        client = hf_client(ann.directory, f"http://{node.address}", environ={"HF_TOKEN": READER})
+        client.ok("hf", "download", NAME, "--include", "config.json", HF_ENDPOINT=hub.url)
+        with client.start("hf", "download", NAME) as running:
+            wait_until(lambda: hub.bytes_sent > 1 << 20, "a part has arrived")
+            node.kill()
+            hub.limiter = RateLimiter(None)
+            node = ann.serve("node", "start", "--addr", node.address)
+            assert running.wait(RUN_S_MAX) == 0
+        assert '"via": "xet"' in node.err
+    assert [path.read_bytes() for path in client.cache.rglob("*.gguf")] == [WEIGHTS]

@@ -1,0 +1,77 @@
+"""A Xet token outlasts a restart of its node, and opens nothing that the Hub's token does not."""
+
+import asyncio
+from base64 import urlsafe_b64decode
+from random import Random
+
+import pytest
+import stand_in_hub
+from hub_nodes import get, hub_node
+from stand_in_hub import OWNER, StandInHub
+
+from megalfs.node.hf import xet_grants
+
+NAME, WEIGHTS = "acme/own", Random(1).randbytes(60_000)
+
+
+@pytest.fixture
+def hub():
+    with StandInHub().running() as hub:
+        hub.add(NAME, {"model.bin": WEIGHTS}, is_private=True)
+        yield hub
+
+
+def ask(directory, hub, path, **more):
+    """Starts a node for one request."""
+
+    async def run():
+        async with hub_node(directory, hub.url) as node:
+            return await get(node, path, **more)
+
+    return asyncio.run(run())
+
+
+def issue(directory, hub, query=""):
+    return ask(directory, hub, f"/api/models/{NAME}/xet-read-token/main{query}", token=OWNER).json()[
+        "accessToken"
+    ]
+
+
+def read(directory, hub, grant, name=None):
+    name = name or hub.repositories[f"models/{NAME}"].files["model.bin"].xet
+    return ask(directory, hub, f"/api/xet/{grant}/{name}/0", Range="bytes=0-65543")
+
+
+def test_a_grant_outlasts_restarts_and_hides_the_hubs_token(tmp_path, hub):
+    grant = issue(tmp_path, hub)
+    assert read(tmp_path, hub, grant).body[8:] == WEIGHTS
+    assert OWNER.encode() not in urlsafe_b64decode(grant)
+
+
+def test_a_grant_for_one_file_outlasts_restarts(tmp_path, hub):
+    hub.refuses, hub.refusal, hub.refuses_below = 10**6, 404, "/api/models/"
+    oid = hub.repositories[f"models/{NAME}"].files["model.bin"].oid
+    assert read(tmp_path, hub, issue(tmp_path, hub, "?path=model.bin"), oid).body[8:] == WEIGHTS
+
+
+def test_changed_foreign_and_old_grants_are_refused(tmp_path, hub, monkeypatch):
+    grant = issue(tmp_path / "ann", hub)
+    assert read(tmp_path / "bob", hub, grant).status == 401
+    for changed in (grant[:40] + grant[40:].swapcase(), "-", "%C3%A4"):
+        assert read(tmp_path / "ann", hub, changed).status == 401
+    monkeypatch.setattr(xet_grants, "VALID_S", -1)
+    assert read(tmp_path / "ann", hub, grant).status == 401
+
+
+def test_a_grant_ends_with_the_hubs_token(tmp_path, hub, monkeypatch):
+    grant = issue(tmp_path, hub)
+    assert read(tmp_path, hub, grant).status == 206
+    monkeypatch.setattr(stand_in_hub, "OWNER", "hf_new")
+    assert read(tmp_path, hub, grant).headers["x-error-code"] == "RepoNotFound"
+
+
+def test_a_client_cannot_keep_wrong_bytes_across_a_restart(tmp_path, hub):
+    grant, hub.flips = issue(tmp_path, hub), 1000
+    with pytest.raises(Exception, match="IncompleteRead"):
+        read(tmp_path, hub, grant)
+    assert read(tmp_path, hub, grant).status == 409
