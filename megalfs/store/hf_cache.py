@@ -424,4 +424,4 @@ def _hashed(path: str, stamp: Stamp) -> HfFile:
 def _file_of(path: str, noted: _TreeFile) -> HfFile:
     oid = None if noted.lfs_sha256 is None else Oid.parse(noted.lfs_sha256)
     size = noted.size if noted.lfs_size is None else noted.lfs_size
-    return HfFile(path, size, noted.blob_id, oid, "" if oid else noted.xet_hash or "")
+    return HfFile(path, size, noted.blob_id, oid, noted.xet_hash or "")

@@ -418,7 +418,7 @@ def _entry_of(file: HfFile) -> dict[str, object]:
     entry: dict[str, object] = {"type": "file", "path": file.path, "size": file.size, "oid": file.git_id}
     if file.oid is not None:
         entry["lfs"] = {"oid": str(file.oid), "size": file.size, "pointerSize": 0}
-    return entry | {"xetHash": file.xet_hash} if file.xet_hash == MASK or file.is_xet_only else entry
+    return entry | {"xetHash": file.xet_hash} if file.xet_hash else entry
 
 
 def _folder_entry(path: str) -> dict[str, object]:

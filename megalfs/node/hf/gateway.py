@@ -355,7 +355,11 @@ class HubGateway:
         return await forward_stream(request, self._hub(request), lambda: self._node.is_draining)
 
     async def _xet_token(self, request: web.Request) -> web.StreamResponse:
-        return await self._xet.token(request, self._hub(request))
+        hub, asked = self._hub(request), request.match_info
+        repo = HfRepo.parse(f"{asked['kind']}/{asked['repo']}")
+        response = await self._xet.token(request, hub, repo)
+        self._loaded.was_asked_for(hub, repo, asked["revision"])
+        return response
 
     # --- files -----------------------------------------------------------------------------------------------
 

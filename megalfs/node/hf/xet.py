@@ -9,9 +9,10 @@ uncompressed chunks of equal length.
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing
 from functools import partial
 from typing import TYPE_CHECKING
@@ -20,15 +21,15 @@ from urllib.parse import quote
 from aiohttp import web
 from msgspec.structs import replace
 
-from megalfs.core.hf import HfRepo
-from megalfs.errors import MegalfsError
+from megalfs.core.hf import MASK, HfRepo
+from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.net.hf import Hub
 from megalfs.node.events import tell
-from megalfs.node.hf.files import HubFiles
+from megalfs.node.hf.files import FileBlock, HubFiles
 from megalfs.node.hf.forwarding import forward
 from megalfs.node.hf.unlisted import OF_THE_DISK
 from megalfs.node.hf.wanted import WantedFile
-from megalfs.node.hf.xet_grants import Grants, Scope, look_up, xet_name
+from megalfs.node.hf.xet_grants import Grants, Scope, look_up
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ CHUNK_BYTES = 64 << 10  # clients refuse chunks of more than 128 KiB
 HEADER_BYTES = 8
 UNIT_CHUNKS = 512
 UNIT_BYTES = UNIT_CHUNKS * CHUNK_BYTES
+WRITE_BYTES = 1 << 20
 RENEW_S = 3600  # then clients ask for a new token
 TOKEN_PATH = "/api/{kind}/{repo:.+?}/xet-read-token/{revision}"  # noqa: S105 - a path
 UNIT_PATH = "/api/xet/{grant}/{hash}/{unit:[0-9]{1,9}}"
@@ -78,11 +80,11 @@ class XetReads:
         place = f"{request.scheme}://{request.host}/api/{repo.kind}/{repo.name}/xet-read-token/{revision}"
         if not wanted.is_listed:
             place += f"?path={quote(file.path, safe='')}"
-        return {"X-Xet-Hash": xet_name(file), "Link": f'<{place}>; rel="xet-auth"'}
+        name = str(file.oid) if file.xet_hash in {"", MASK} else file.xet_hash
+        return {"X-Xet-Hash": name, "Link": f'<{place}>; rel="xet-auth"'}
 
-    async def token(self, request: web.Request, hub: Hub) -> web.Response:
+    async def token(self, request: web.Request, hub: Hub, repo: HfRepo) -> web.Response:
         """Issues a token for the files of a commit. It works at this node only, while the client has access."""
-        repo = HfRepo.parse(f"{request.match_info['kind']}/{request.match_info['repo']}")
         scope = Scope(repo, request.match_info["revision"], request.query.get("path"))
         found = await in_daemon_thread(look_up, hub, scope, self._now())
         if any(file.is_xet_only for file in found.files.values()):
@@ -152,15 +154,16 @@ class XetReads:
             await response.prepare(request)
             try:
                 async for block in blocks:
-                    left += bytes(block)
-                    even = len(left) // CHUNK_BYTES * CHUNK_BYTES
-                    await response.write(b"".join(_framed(left[:even])))
-                    left = left[even:]
+                    for at in range(0, len(block), WRITE_BYTES):
+                        left += _part_of(block, at)
+                        even = len(left) // CHUNK_BYTES * CHUNK_BYTES
+                        await response.write(_framed(memoryview(left)[:even]))
+                        left = left[even:]
             except MegalfsError:
                 if request.transport is not None:
                     request.transport.abort()
                 raise
-            await response.write_eof(b"".join(_framed(left)))
+            await response.write_eof(_framed(memoryview(left)))
         return response
 
     async def _wanted(self, request: web.Request, grant: str) -> WantedFile:
@@ -188,11 +191,21 @@ def _units(start: int, stop: int) -> Iterator[tuple[int, int, int]]:
         yield unit, first, last
 
 
-def _framed(content: bytes) -> Sequence[bytes]:
+def _part_of(block: bytes | FileBlock, at: int) -> bytes:
+    """Up to `WRITE_BYTES` of a block. A client has many ranges open, so whole blocks would take much memory."""
+    if isinstance(block, bytes):
+        return block[at : at + WRITE_BYTES]
+    size = min(WRITE_BYTES, block.size - at)
+    if len(part := os.pread(block.fd, size, block.offset + at)) < size:
+        raise TemporaryError("the file shrank while it was sent")
+    return part
+
+
+def _framed(content: memoryview) -> bytes:
     """Encodes chunks for the wire: version, sent length, compression (none), length, then the bytes."""
-    framed = []
+    framed: list[bytes | memoryview] = []
     for offset in range(0, len(content), CHUNK_BYTES):
         chunk = content[offset : offset + CHUNK_BYTES]
         length = len(chunk).to_bytes(3, "little")
         framed += [b"\0" + length + b"\0" + length, chunk]
-    return framed
+    return b"".join(framed)

@@ -42,7 +42,7 @@ class Grant(Struct, frozen=True):
     """A client's permission to read some files.
 
     Attributes:
-        files: by `xet_name`.
+        files: the large ones, by Xet hash and by SHA-256.
         is_listed: as in `WantedFile`.
         at: when it was issued. Minus infinity if the node no longer knows that.
     """
@@ -107,10 +107,6 @@ def look_up(hub: Hub, scope: Scope, at: float) -> Grant:
             plain = Hub(hub.url, hub.token, hub.proxies)
             commit, files = plain.listing(repo, plain.commit(repo, scope.revision))
             commit = replace(commit, is_restricted=True)
-    named = {xet_name(file): file for file in files if file.oid is not None or file.is_xet_only}
+    named = {str(file.oid): file for file in files if file.oid is not None}
+    named |= {file.xet_hash: file for file in files if file.xet_hash not in {"", MASK}}
     return Grant(hub, repo, commit, named, is_listed, at)
-
-
-def xet_name(file: HfFile) -> str:
-    """The Xet hash of a large file, or its SHA-256 if it has none."""
-    return str(file.oid) if file.xet_hash in {"", MASK} else file.xet_hash

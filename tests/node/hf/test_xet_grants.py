@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 import stand_in_hub
-from hub_nodes import get, hub_node
+from hub_nodes import fill_cache, get, has, hub_node, oid_of
 from stand_in_hub import OWNER, StandInHub
 
 from megalfs.node.hf import xet_grants
@@ -75,3 +75,24 @@ def test_a_client_cannot_keep_wrong_bytes_across_a_restart(tmp_path, hub):
     with pytest.raises(Exception, match="IncompleteRead"):
         read(tmp_path, hub, grant)
     assert read(tmp_path, hub, grant).status == 409
+
+
+def test_a_file_has_its_sha256_as_a_second_name(tmp_path, hub):
+    """A client got that name if no list had the Xet hash at that time."""
+    assert read(tmp_path, hub, issue(tmp_path, hub), oid_of(WEIGHTS)).body[8:] == WEIGHTS
+
+
+def test_a_found_model_counts_as_pulled_once_a_client_asks_for_a_token(tmp_path, hub):
+    """With a stored list and a pinned commit, a client asks for nothing else."""
+    model = hub.add(NAME, {"model.bin": WEIGHTS})
+    fill_cache(tmp_path / "ann/hub", NAME, model)
+
+    async def run():
+        async with hub_node(tmp_path / "ann", hub.url) as ann, hub_node(tmp_path / "eve") as eve:
+            assert not await has(eve, ann, WEIGHTS)
+            await get(ann, f"/api/models/{NAME}/xet-read-token/{model.commit}")
+            async with asyncio.timeout(20):
+                while not await has(eve, ann, WEIGHTS):  # noqa: ASYNC110 - no event tells
+                    await asyncio.sleep(0.05)
+
+    asyncio.run(run())

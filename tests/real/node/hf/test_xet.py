@@ -1,14 +1,15 @@
-"""Clients that download through Xet get their files from a node that restarts, or cannot store or list them."""
+"""Clients that download through Xet get their files from a node, whatever fails on the way."""
 
 import asyncio
 import errno
-from contextlib import closing
+import shutil
+from contextlib import ExitStack, closing
 from random import Random
 from unittest.mock import Mock
 
 import pytest
 from hf_clients import RUN_S_MAX, hf_client
-from hub_nodes import hub_node
+from hub_nodes import fill_cache, hub_node
 from processes import Megalfs, wait_until
 from stand_in_hub import READER, StandInHub
 
@@ -88,5 +89,30 @@ def test_a_download_outlasts_a_restart_of_the_node(tmp_path, hub):
             hub.limiter = RateLimiter(None)
             node = ann.serve("node", "start", "--addr", node.address)
             assert running.wait(RUN_S_MAX) == 0
+        assert '"via": "xet"' in node.err
+    assert [path.read_bytes() for path in client.cache.rglob("*.gguf")] == [WEIGHTS]
+
+
+@pytest.mark.parametrize("lister", ["ann", "bob"])
+def test_a_neighbour_sends_the_file_while_the_hub_is_away(tmp_path, lister):
+    """Only the stored list of a client names the file's Xet hash."""
+    with ExitStack() as stack:
+        with StandInHub().running() as hub:
+            model = hub.add(NAME, {"config.json": b"{}", FILE: WEIGHTS})
+            ann, bob = (stack.enter_context(closing(Megalfs(tmp_path / each))) for each in ("ann", "bob"))
+            fill_cache(bob.directory / ".cache/huggingface/hub", NAME, model)
+            client = hf_client(tmp_path / "ann", hub.url)
+            client.ok("hf", "download", NAME, "--include", "config.json")
+        if lister == "bob":  # the client is another user's, so its node does not read its cache
+            [tree] = client.cache.glob("*/trees")
+            shutil.copytree(tree, bob.directory / tree.relative_to(client.home))
+            ann.environ["HF_HUB_CACHE"] = str(tmp_path / "empty")
+        ann.ok("auth", "new-cluster", "secret")
+        for each in (ann, bob):
+            each.environ["MEGALFS_CLUSTER_SECRET"] = str(ann.directory / "secret")
+            each.environ["MEGALFS_HUB_UPSTREAM"] = hub.url
+        ann.environ["MEGALFS_PEERS"] = bob.serve("node", "start").address
+        node = ann.serve("node", "start")
+        client.ok("hf", "download", NAME, HF_ENDPOINT=f"http://{node.address}")
         assert '"via": "xet"' in node.err
     assert [path.read_bytes() for path in client.cache.rglob("*.gguf")] == [WEIGHTS]
