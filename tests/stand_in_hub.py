@@ -140,6 +140,8 @@ class StandInHub:
     limit_headers: dict[str, str] = field(default_factory=lambda: {"RateLimit": '"api";r=0;t=2'})
     # Called with the offset of each block of a file. It may block, or raise OSError to break the connection.
     before_block: Callable[[int], None] = lambda _: None
+    # Its CDN answers 400 to a request for more bytes. See huggingface/xet-core, issues 238 and 592.
+    answer_bytes_max: int = 50 * 10**9
     flips: int | None = None  # the byte at this offset of large files is corrupted once
     is_down: bool = False
     logins: int = 0  # the number of the one valid browser login, which is the owner's
@@ -457,6 +459,9 @@ class _Handler(BaseHTTPRequestHandler):
         if found := re.match(r"bytes=(\d+)-(\d*)$", self.headers.get("Range", "")):
             first, last = int(found[1]), min(last, int(found[2] or last))
             headers["Content-Range"] = f"bytes {first}-{last}/{size}"
+        if self.command != "HEAD" and last + 1 - first > self.owner.answer_bytes_max:
+            self._send(400, {"Content-Type": "text/html"}, b"<h1>400</h1>")
+            return
         self._begin(206 if found else 200, headers | {"Content-Length": str(last + 1 - first)})
         if self.command == "HEAD":
             return

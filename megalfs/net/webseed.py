@@ -62,6 +62,8 @@ LANES = 2
 SKIPPED_COPIES_MAX = 3  # limits the bytes discarded at a server without Range, in blob sizes
 GROWING_LANES = 4  # one node reads for all, and the origin may limit the rate per connection
 RESUME_BYTES_MIN = 4 << 10  # a connection that broke after fewer bytes is not resumed at once
+ANSWER_BYTES_MAX = 50_000_000_000  # CloudFront, the Hub's CDN, answers 400 to a request for more
+PART_BYTES = 1 << 30  # the length of the ranges in which a larger file is read
 EXPIRED = frozenset({400, 401, 403, 404, 410})  # the statuses of an expired signed URL
 # Other connections may have used up a new link, so retry. A link that always fails will not recover.
 RENEWALS_MAX = 4
@@ -159,6 +161,19 @@ def _broken_answer(url: str, error: Exception) -> TemporaryError:
     return TemporaryError(f"{url} stopped in the middle of an answer")
 
 
+def part_bytes(size: int, total: int) -> int:
+    """How many of `size` wanted bytes one request may ask for, in a blob of `total` bytes."""
+    return size if total <= ANSWER_BYTES_MAX else min(size, PART_BYTES)
+
+
+def _total_of(response: http.client.HTTPResponse, at: int) -> int | None:
+    """The size of the blob that a response reports. Its body starts at `at`, and is unread."""
+    match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
+    if response.status == 206 and match:
+        return None if match[3] == "*" else int(match[3])
+    return None if response.length is None else at + response.length
+
+
 class Origin:
     """One blob at one plain HTTP server, over one kept-alive connection. Not shared between threads."""
 
@@ -235,14 +250,24 @@ class Origin:
         return self._same_file(response, total, match[3])
 
     def fetch_from(self, offset: int, *, total: int | None = None) -> tuple[http.client.HTTPResponse, int]:
-        """Asks for the rest of a blob, of `total` bytes where that is known; returns the answer and where it starts."""
-        response = self._open({"Range": f"bytes={offset}-"} if offset else {})
-        if offset and response.status == 206:
+        """Asks for the rest of a blob, of `total` bytes where that is known; returns the answer and where it starts.
+
+        An answer with status 206 may end earlier: see `part_bytes`.
+        """
+        is_huge = total is not None and total > max(offset, ANSWER_BYTES_MAX)
+        last = min(offset + PART_BYTES, total) - 1 if total and is_huge else ""
+        is_range = offset > 0 or is_huge
+        response = self._open({"Range": f"bytes={offset}-{last}"} if is_range else {})
+        if response.status == 400 and total is None:
+            self.close()
+            if (total := self.size()) is not None and total > ANSWER_BYTES_MAX:
+                return self.fetch_from(offset, total=total)
+        if is_range and response.status == 206:
             match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
             if match is not None and int(match[1]) == offset:
                 self._check_encoding(response, match[3], total)
                 return response, offset
-        if offset and response.status in {206, 416}:  # the range failed, so request the whole file
+        if is_range and response.status in {206, 416}:  # the range failed, so request the whole file
             self.close()
             response = self._open({})
         check_status(response.status, self.name)
@@ -254,13 +279,18 @@ class Origin:
 
     def fill_range(self, offset: int, size: int, total: int) -> Fill:
         """Like `fetch_range`, but returns a function that fills views with the bytes of the range, in order."""
-        at, opened_at = offset, offset
-        response = self.fetch_range(offset, size, total)
-        read = self.fill_from(response)
+        at, stop = offset, offset + size
+
+        def ask() -> tuple[http.client.HTTPResponse, int, int]:
+            """The next response, with its start and end."""
+            count = part_bytes(stop - at, total)
+            return self.fetch_range(at, count, total), at, at + count
+
+        response, opened_at, ends_at = ask()
 
         def fill(view: memoryview, progressed: Callable[[int], None]) -> None:
-            nonlocal at, opened_at, response, read
-            end = at + len(view)
+            nonlocal at, opened_at, ends_at, response
+            start, end = at, at + len(view)
 
             def came(count: int) -> None:
                 nonlocal at
@@ -268,18 +298,19 @@ class Origin:
                 progressed(count)
 
             while at < end:
+                if at == ends_at:
+                    response, opened_at, ends_at = ask()
                 try:
-                    read(view[len(view) - (end - at) :], came)
-                    at = end
+                    until = min(end, ends_at)
+                    self.fill_from(response)(view[at - start : until - start], came)
+                    at = until
                 except TemporaryError:
                     self.close()
                     if at - opened_at < RESUME_BYTES_MIN or self._is_cut.is_set():
                         raise
-                    opened_at = at
-                    response = self.fetch_range(at, offset + size - at, total)
-                    read = self.fill_from(response)
-            if at == offset + size:
-                self._end(response)
+                    response, opened_at, ends_at = ask()
+                if at == ends_at:
+                    self._end(response)
 
         return fill
 
@@ -330,7 +361,7 @@ class Origin:
         """
         while True:
             response, at = self.fetch_from(offset, total=size)
-            total = None if response.length is None else at + response.length
+            total = _total_of(response, at)
             if size is not None and total not in {None, size}:
                 self.close()
                 raise OtherSizeError(f"{self.name} has {total} bytes, not {size}")
@@ -346,7 +377,10 @@ class Origin:
                     raise
                 if offset != size:
                     continue
-            return
+            size = size or total
+            if response.status != 206 or size is None or not begun < offset < size:
+                return
+            self._end(response)
 
     def cut(self) -> None:
         """Aborts the connection. Wakes a thread that is blocked on it, or that waits for a busy server."""

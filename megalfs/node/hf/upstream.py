@@ -11,7 +11,7 @@ from http.client import HTTPResponse
 from megalfs.buffers import read_buffer
 from megalfs.errors import RemoteProtocolError, TemporaryError
 from megalfs.net.limiter import Limiter
-from megalfs.net.webseed import Origin, OriginLimitError
+from megalfs.net.webseed import Origin, OriginLimitError, part_bytes
 
 # Each block wakes other threads, so blocks grow until one takes about `BLOCK_S`.
 BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = 8 << 10, 1 << 20
@@ -65,14 +65,18 @@ class Upstream:
                 self._origin.close()
 
     def _open(self, offset: int, stop: int) -> tuple[HTTPResponse, int]:
-        """A response that covers a range, and its start. That is 0 if the server ignores Range."""
+        """A response that covers a range or its first part, and its start. That is 0 if the server ignores Range."""
         if stop < self.size:
             with suppress(RemoteProtocolError):
-                return self._origin.fetch_range(offset, stop - offset, self.size), offset
+                return self._origin.fetch_range(
+                    offset, part_bytes(stop - offset, self.size), self.size
+                ), offset
         return self._origin.fetch_from(offset, total=self.size)
 
     def _one_request(self, offset: int, stop: int, bytes_max: int) -> Iterator[memoryview]:
         response, at = self._open(offset, stop)
+        if response.status == 206 and response.length:
+            stop = min(stop, at + response.length)
         fill, buffer, size = self._origin.fill_from(response), read_buffer(bytes_max), BLOCK_BYTES_MIN
         while at < stop:
             block, began = buffer[: min(size, stop - at)], time.monotonic()
