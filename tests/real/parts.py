@@ -95,6 +95,7 @@ HUB_CLIENTS = {
     "2.x without xet": pip("hf", "huggingface_hub>=2"),
 }
 OLDEST_HUB_CLIENT = pip("huggingface-cli", "huggingface_hub==0.20.3")
+OLD_XET_CLIENT = pip("huggingface-cli", "huggingface_hub==0.34.4", "hf_xet==1.1.7")
 HF_TRANSFER = pip("huggingface-cli", "huggingface_hub==0.36.2", "hf_transfer")
 DATASETS = pip("hf", "datasets>=5")
 # Build 6999 downloads with libcurl to a cache of its own. Build 9222 uses cpp-httplib and the Hub's cache.

@@ -99,7 +99,7 @@ ADMITTED_S = 600.0  # before a token is shown to the Hub again
 _FORWARDED_HEADERS = frozenset(
     {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
 )
-_PATHS = ("/api/", "/v1/reconstructions/", "/v2/", "/oauth/", "/papers/")
+_PATHS = ("/api/", "/reconstruction", "/v1/reconstructions/", "/v2/", "/oauth/", "/papers/")
 
 
 class HubGateway:
@@ -135,10 +135,13 @@ class HubGateway:
         """The Hub's routes that its clients use."""
         if not self._url:
             return []
+        reconstruction = self._for_clients(self._xet.reconstruction)
         return [
             web.get(TOKEN_PATH, self._for_clients(self._xet_token)),
             web.get(UNIT_PATH, self._for_clients(self._xet.unit)),
-            web.get("/v1/reconstructions/{hash}", self._for_clients(self._xet.reconstruction)),
+            web.get("/reconstruction/{hash}", reconstruction),  # hf_xet before 1.1.10
+            web.get("/reconstructions/{hash}", reconstruction),  # before 1.3
+            web.get("/v1/reconstructions/{hash}", reconstruction),
             web.get("/v2/reconstructions/{hash}", self._for_clients(_has_no_such_version)),
             web.get("/v2/{repo:.+?}/manifests/{tag}", self._for_clients(self._quantized)),
             *(web.get(path, self._for_clients(self._forward_stream)) for path in STREAMS),

@@ -116,7 +116,8 @@ class XetReads:
             raise web.HTTPRequestRangeNotSatisfiable
         terms, places = [], {}
         for unit, first, last in _units(start, stop):
-            term = hashlib.sha256(f"{name}/{unit}".encode()).hexdigest()
+            # Clients cache units by id. Wrong bytes end a grant, so the next one must not find them there.
+            term = hashlib.sha256(f"{grant}/{name}/{unit}".encode()).hexdigest()
             at = unit * UNIT_BYTES + first * CHUNK_BYTES
             length = min(size, unit * UNIT_BYTES + last * CHUNK_BYTES) - at
             chunks = {"start": first, "end": last}

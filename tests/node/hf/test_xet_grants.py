@@ -48,6 +48,13 @@ def test_a_grant_outlasts_restarts_and_hides_the_hubs_token(tmp_path, hub):
     assert OWNER.encode() not in urlsafe_b64decode(grant)
 
 
+@pytest.mark.parametrize("route", ["reconstruction", "reconstructions", "v1/reconstructions"])
+def test_each_hf_xet_finds_the_layout_of_a_file(tmp_path, hub, route):
+    """These are the routes of hf_xet 1.0, 1.1.10 and 1.3."""
+    found = ask(tmp_path, hub, f"/{route}/{oid_of(WEIGHTS)}", token=issue(tmp_path, hub)).json()
+    assert [term["unpacked_length"] for term in found["terms"]] == [len(WEIGHTS)]
+
+
 def test_a_grant_for_one_file_outlasts_restarts(tmp_path, hub):
     hub.refuses, hub.refusal, hub.refuses_below = 10**6, 404, "/api/models/"
     oid = hub.repositories[f"models/{NAME}"].files["model.bin"].oid

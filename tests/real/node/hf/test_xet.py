@@ -38,6 +38,8 @@ def break_node(fault, node, hub, patch):
     elif fault == "hanging cache":
         patch.setattr("megalfs.node.hf.files.outages", lambda: 1)
         patch.setattr(FoundModels, "would_wait", lambda *_: True)
+    elif fault == "wrong byte":
+        hub.flips = 1000
     else:
         hub.refuses, hub.refusal, hub.refuses_below = 10**6, 404, "/api/models/"
 
@@ -63,6 +65,18 @@ def through_a_node(tmp_path, hub, fault, use, version="2.x"):
 def test_a_file_that_is_too_large_for_http(tmp_path, hub, monkeypatch, fault, version):
     monkeypatch.setattr(xet, "HTTP_BYTES_MAX", 1 << 20)
     assert through_a_node(tmp_path, hub, fault, lambda client: client.ok("python", "-c", LOAD), version)
+    assert (tmp_path / "client/here" / FILE).read_bytes() == WEIGHTS
+
+
+def test_an_old_client_keeps_no_wrong_bytes_in_its_chunk_cache(tmp_path, hub, monkeypatch):
+    monkeypatch.setattr(xet, "HTTP_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(xet, "UNIT_BYTES", 1 << 20)
+
+    def use(client):
+        assert "409" in client.run("python", "-c", LOAD).out
+        client.ok("python", "-c", LOAD)
+
+    assert through_a_node(tmp_path, hub, "wrong byte", use, "old xet")
     assert (tmp_path / "client/here" / FILE).read_bytes() == WEIGHTS
 
 
