@@ -1,8 +1,8 @@
 """Keeps wrong bytes out of clients' files.
 
 The node cuts a connection when the SHA-256 of the bytes that it has sent is wrong. The client must then not resume its
-download. It may return days later, so the file gets a mark on the disk. llama.cpp, wget and aria2 need more: they keep
-the bytes that they have, and check no hash.
+download. It may return days later, so the file gets a mark on the disk. Some clients need more: they keep the bytes that
+they have, and check no hash.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from megalfs.node.http.signs_of_life import OLD_RUST_CLIENT
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -36,9 +38,12 @@ def keeps_all_bytes(request: web.Request) -> bool:
     """Whether the client never drops bytes that it has. Such a client may get only proven ones.
 
     llama.cpp before 2026 appends every body to its file, even that of an error. wget skips the start of a whole
-    file, and aria2 asks again for the missing ranges only.
+    file, and aria2 asks again for the missing ranges only. Rust's `hf-hub` appends a whole file too, but it drops
+    the byte with which it asks for a size.
     """
     agent = request.headers.get("User-Agent", "")
+    if OLD_RUST_CLIENT in agent:
+        return request.headers.get("Range", "bytes=0-0") != "bytes=0-0"
     return (agent == _LLAMA_CPP or agent.startswith(_DOWNLOADERS)) and "/resolve/" in request.path
 
 

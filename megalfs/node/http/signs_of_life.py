@@ -3,6 +3,7 @@
 The Hub's clients give up after 10 seconds without a byte. Python's `http.client` skips only `100 Continue`, and at most
 99 of them. So one interim response carries many signs: its reason phrase grows by one byte for each. llama.cpp accepts
 no header there. The `fetch` of Node.js fails on `100 Continue`, and gets a whole `102 Processing` for each sign.
+Rust's `hf-hub` before 1.0 can take any interim response for the answer. It has no time-out, so it gets no sign.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 LIFE_S = 3.0
+OLD_RUST_CLIENT = "hf-hub/0."  # in its User-Agent
 SIGNS_IN_ONE = 1000  # lines stay short, and Python waits for three days
 _CONTINUE, _PROCESSING, _END = b"HTTP/1.1 100 Continue", b"HTTP/1.1 102 Processing", b"\r\n\r\n"
 
@@ -45,7 +47,8 @@ async def signs_of_life(request: web.Request) -> AsyncIterator[None]:
 
 def send_sign_of_life(request: web.Request) -> None:
     """Sends a few bytes that are not yet the response."""
-    if request.transport is None or request.version < (1, 1):
+    is_patient = OLD_RUST_CLIENT in request.headers.get("User-Agent", "")
+    if request.transport is None or request.version < (1, 1) or is_patient:
         return
     count = _unfinished.get(request.writer)
     if "Sec-Fetch-Mode" in request.headers:
