@@ -1,8 +1,8 @@
 """Keeps wrong bytes out of clients' files.
 
 The node cuts a connection when the SHA-256 of the bytes that it has sent is wrong. The client must then not resume its
-download. It may return days later, so the file gets a mark on the disk. Some clients need more: they keep the bytes that
-they have, and check no hash.
+download. It may return days later, so the file gets a mark on the disk. Some clients need more: they keep the bytes
+that they have, and check no hash.
 """
 
 from __future__ import annotations
