@@ -242,8 +242,11 @@ class HubFiles:
             why = error.line if isinstance(error, MegalfsError) else error
             if isinstance(error, OriginRefusedError):  # the download may have had another client's token
                 log.info("%s; asking again with this client's token", why)
-            else:
-                log.warning("cannot store %s, so it is passed to its client only: %s", wanted.file.path, why)
+            else:  # a Xet client asks for thousands of ranges
+                level = logging.INFO if is_ahead and offset == start > 0 else logging.WARNING
+                log.log(
+                    level, "cannot store %s, so it is passed to its client only: %s", wanted.file.path, why
+                )
             async with aclosing(self.passed(wanted, offset, stop, is_ahead=is_ahead)) as passed:
                 async for block in passed:
                     yield block

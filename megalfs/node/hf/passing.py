@@ -71,8 +71,10 @@ class Passing:
         offset, hasher = (start, None) if known is None else (known.offset, known.hasher.copy())
         if file.oid is None:
             offset, hasher = start, None
-        elif hasher is None:
+        elif hasher is None and not (states and states[-1].offset > file.size):
             log.warning("%s cannot be verified: its client asks only for bytes from %d on", file.path, start)
+            if is_ahead:  # a state beyond the end lets the later ranges start at once
+                states.append(_State(file.size + 1, hashlib.sha256()))
         with closing(wanted.upstream(self._node.limits.down(Tier.ORIGIN))) as upstream:
             stream = _hashed(upstream.blocks(offset, stop), hasher)
             while block := await in_daemon_thread(next, stream, b""):

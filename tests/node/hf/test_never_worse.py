@@ -318,6 +318,22 @@ def test_passed_xet_ranges_are_hashed_in_order(
     play(tmp_path, upstream, scene)
 
 
+def test_passed_xet_ranges_wait_once_for_a_start_that_never_comes(tmp_path, upstream, monkeypatch, caplog):
+    """The client got the start of the file before the node restarted."""
+    monkeypatch.setattr(xet, "UNIT_BYTES", 1 << 20)
+    block_cache(tmp_path / "ann")
+
+    async def scene(node):
+        grant = (await get(node, "/api/models/acme/minilm/xet-read-token/main")).json()["accessToken"]
+        for unit, turn_s in ((1, 0.01), (2, 3600)):
+            monkeypatch.setattr("megalfs.node.hf.passing.TURN_S", turn_s)
+            reply = await get(node, f"/api/xet/{grant}/{oid_of(WEIGHTS)}/{unit}", Range="bytes=0-9999999")
+            assert reply.body.endswith(WEIGHTS[: unit + 1 << 20][-100:])
+
+    play(tmp_path, upstream, scene)
+    assert caplog.text.count("cannot be verified") == 1
+
+
 def test_the_card_of_a_gated_model_does_not_open_its_other_files(
     tmp_path: Path, upstream: StandInHub
 ) -> None:
