@@ -192,6 +192,11 @@ class Hub(Struct, frozen=True):
 
     def read_small(self, repo: HfRepo, commit: str, file: HfFile) -> bytes:
         """The bytes of a file that the Hub does not keep as a large one, checked against its git id."""
+        if file.size > SMALL_BYTES_MAX:
+            text = (
+                f"{file.path!r} of {repo.path} is outside LFS, and has more than {SMALL_BYTES_MAX >> 20} MiB"
+            )
+            raise RemoteProtocolError(text, hint="hf download fetches it")
         reply = self.ask(repo.file_path(commit, file.path), bytes_max=SMALL_BYTES_MAX)
         if not file.has_content(reply.body):
             raise IntegrityError(f"{self.url} sent bytes of {file.path!r} that do not match its file list")

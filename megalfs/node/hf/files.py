@@ -30,7 +30,7 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.formats.ids import Oid
-from megalfs.net.hf import HubRefusalError
+from megalfs.net.hf import SMALL_BYTES_MAX, HubRefusalError
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.hf.joined import JoinedPull
 from megalfs.node.hf.kept_copy import KeptCopy
@@ -213,8 +213,8 @@ class HubFiles:
                 self._cache.show(repo, wanted.commit.id, file)
 
     async def must_pass(self, wanted: WantedFile) -> bool:
-        """Whether a file can only be `passed`: no list names it, or its cache hangs."""
-        if not wanted.is_listed:
+        """Whether a file can only be `passed`: no list names it, it is too large for memory, or its cache hangs."""
+        if not wanted.is_listed or (wanted.file.oid is None and wanted.file.size > SMALL_BYTES_MAX):
             return True
         cache_hangs = outages() > 0 and await for_asker(self._found.would_wait, wanted.repo)
         return cache_hangs and not wanted.is_hub_away

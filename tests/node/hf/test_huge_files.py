@@ -43,6 +43,23 @@ def test_a_node_reads_it(tmp_path, hub, can_store, wanted):
     assert hub.bytes_sent <= len(WEIGHTS)
 
 
+def test_a_mirrors_large_file_outside_lfs(tmp_path, hub, monkeypatch, capsys):
+    """megalfs reads such files into memory, so their size has a limit."""
+    for module in ("net.hf", "node.hf.files"):
+        monkeypatch.setattr(f"megalfs.{module}.SMALL_BYTES_MAX", 1000)
+    hub.add("acme/text", {"train.csv": WEIGHTS[:1001]})
+
+    async def run():
+        async with hub_node(tmp_path / "ann", hub.url) as node:
+            return await get(node, "/acme/text/resolve/main/train.csv")
+
+    assert asyncio.run(run()).body == WEIGHTS[:1001]
+    environ = {"HOME": str(tmp_path), "MEGALFS_HUB_UPSTREAM": hub.url, "MEGALFS_DISCOVER": "false"}
+    assert main(["pull", "hf://acme/text", "--listen", "127.0.0.1:0"], environ)
+    assert "'train.csv' of acme/text is outside LFS" in capsys.readouterr().err
+    assert hub.bytes_sent == 1001
+
+
 @pytest.mark.parametrize("knows_size", [True, False])
 def test_a_pull_reads_it(tmp_path, hub, knows_size):
     target = (
