@@ -254,9 +254,10 @@ class Origin:
 
         An answer with status 206 may end earlier: see `part_bytes`.
         """
-        is_huge = total is not None and total > max(offset, ANSWER_BYTES_MAX)
-        last = min(offset + PART_BYTES, total) - 1 if total and is_huge else ""
-        is_range = offset > 0 or is_huge
+        last = ""
+        if total is not None and total > max(offset, ANSWER_BYTES_MAX):
+            last = str(offset + part_bytes(total - offset, total) - 1)
+        is_range = bool(offset or last)
         response = self._open({"Range": f"bytes={offset}-{last}"} if is_range else {})
         if response.status == 400 and total is None:
             self.close()

@@ -38,6 +38,10 @@ class _State(NamedTuple):
     hasher: hashlib._Hash  # of all bytes before the offset
 
 
+# Marks a download that cannot be verified. It lies beyond every range, so no range waits for its turn.
+_LOST = _State(1 << 63, hashlib.sha256())
+
+
 class Passing:
     """One for each node. Owned by the event loop."""
 
@@ -71,10 +75,10 @@ class Passing:
         offset, hasher = (start, None) if known is None else (known.offset, known.hasher.copy())
         if file.oid is None:
             offset, hasher = start, None
-        elif hasher is None and not (states and states[-1].offset > file.size):
+        elif hasher is None and not (states and states[-1] is _LOST):
             log.warning("%s cannot be verified: its client asks only for bytes from %d on", file.path, start)
-            if is_ahead:  # a state beyond the end lets the later ranges start at once
-                states.append(_State(file.size + 1, hashlib.sha256()))
+            if is_ahead:
+                states.append(_LOST)
         with closing(wanted.upstream(self._node.limits.down(Tier.ORIGIN))) as upstream:
             stream = _hashed(upstream.blocks(offset, stop), hasher)
             while block := await in_daemon_thread(next, stream, b""):

@@ -38,8 +38,8 @@ def keeps_all_bytes(request: web.Request) -> bool:
     """Whether the client never drops bytes that it has. Such a client may get only proven ones.
 
     llama.cpp before 2026 appends every body to its file, even that of an error. wget skips the start of a whole
-    file, and aria2 asks again for the missing ranges only. Rust's `hf-hub` appends a whole file too, but it drops
-    the byte with which it asks for a size.
+    file, and aria2 asks again for the missing ranges only. Rust's `hf-hub` appends every body. Its request for
+    the first byte only asks for the size, and needs no proof.
     """
     agent = request.headers.get("User-Agent", "")
     if OLD_RUST_CLIENT in agent:

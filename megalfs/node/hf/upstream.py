@@ -67,10 +67,9 @@ class Upstream:
     def _open(self, offset: int, stop: int) -> tuple[HTTPResponse, int]:
         """A response that covers a range or its first part, and its start. That is 0 if the server ignores Range."""
         if stop < self.size:
+            size = part_bytes(stop - offset, self.size)
             with suppress(RemoteProtocolError):
-                return self._origin.fetch_range(
-                    offset, part_bytes(stop - offset, self.size), self.size
-                ), offset
+                return self._origin.fetch_range(offset, size, self.size), offset
         return self._origin.fetch_from(offset, total=self.size)
 
     def _one_request(self, offset: int, stop: int, bytes_max: int) -> Iterator[memoryview]:
