@@ -315,6 +315,12 @@ class FoundModels:
             known = self._unlinked[folder] = times_ns, small_unlinked_in(folder)
         return known[1]
 
+    def own_folders(self) -> list[Path]:
+        """The repositories' directories in the cache that downloads go to."""
+        return [
+            each for place in self._places[:1] for each in _directories(place) if _FOLDER.match(each.name)
+        ]
+
     def sweep(self) -> None:
         """Removes the links that killed nodes left. A file that has no other name gets its own back."""
         for place in self._places[:1]:  # the others are only read
@@ -736,8 +742,13 @@ def _kept_in(place: Path) -> Iterator[tuple[Path, Path]]:
 def restore_name(blob: Path) -> None:
     """Gives a blob its name back, if a node has freed it for a client."""
     with suppress(OSError):
-        for path in blob.parent.glob(f".{blob.name}.*{KEPT_SUFFIX}") if _SHA256.match(blob.name) else ():
+        for path in second_links(blob):
             os.link(path, blob)
+
+
+def second_links(blob: Path) -> list[Path]:
+    """The links of `node/hf/kept_copy.py` for one blob."""
+    return list(blob.parent.glob(f".{blob.name}.*{KEPT_SUFFIX}")) if _SHA256.match(blob.name) else []
 
 
 def is_in_cache(path: Path) -> bool:

@@ -6,8 +6,9 @@ committed first, so new files exist, but are empty.
 
 import os
 import subprocess
-from contextlib import closing
+from contextlib import closing, suppress
 from hashlib import sha256
+from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
 
@@ -38,7 +39,7 @@ def succeeds(*argv):
 
 class Disk:
     def __init__(self, top, kind):
-        self.path, self._image, self._is_xfs = top / "disk", top / "image", kind == "xfs"
+        self.path, self._image, self.is_xfs = top / "disk", top / "image", kind == "xfs"
         self.path.mkdir()
         run("truncate", "-s", "320M", self._image)
         run(need(MKFS[kind]) / f"mkfs.{kind}", "-q", self._image)
@@ -46,7 +47,7 @@ class Disk:
 
     def _mount(self):
         # The mount namespace of another test may still hold the original, which has the same UUID.
-        run("mount", "-o", "loop,nouuid" if self._is_xfs else "loop", self._image, self.path)
+        run("mount", "-o", "loop,nouuid" if self.is_xfs else "loop", self._image, self.path)
 
     def sync(self):
         run("sync", "--file-system", self.path)
@@ -54,7 +55,7 @@ class Disk:
     def cut(self, user):
         """Kills the user's processes, and loses what they did not sync."""
         user.close()
-        if self._is_xfs:
+        if self.is_xfs:
             (self.path / "other").write_text("another program's sync commits the journal")
             run("sync", self.path / "other")
         both = self._image, self._image.with_suffix(".copy")
@@ -169,17 +170,34 @@ def test_a_hub_model_loads_offline(disk, bob, how):
     bob.ok("verify")
 
 
-def test_verify_finds_what_a_node_had_not_synced(tmp_path, disk, bob, megalfs):
+@pytest.mark.parametrize(("has_peer", "then"), [(False, "node"), (True, "node"), (False, "pull")])
+def test_what_a_node_had_not_synced_is_downloaded_again(tmp_path, disk, bob, megalfs, has_peer, then):
     """Clients do not wait for the sync of a large file, so it may be lost."""
-    bob.environ["MEGALFS_PEERS"] = megalfs.seed(write(tmp_path / "model")).address
+    if has_peer:
+        bob.environ["MEGALFS_PEERS"] = megalfs.seed(write(tmp_path / "model")).address
     node = bob.serve(*NODE)
-    for name, content in FILES.items():
-        assert ask(node.address, f"/acme/model/resolve/main/{name}").body == content
-    disk.cut(bob)
-    blobs = list(disk.path.glob("hub/*/blobs/[0-9a-f]*"))
-    assert FILES["config.json"] in map(Path.read_bytes, blobs)
-    assert all(blob.read_bytes() in FILES.values() for blob in blobs) or bob.run("verify").code == 4
-    assert not wrong_in(Path(bob.ok("pull", "--force", "hf://acme/model").out.split()[-1]).parent)
+    assert ask(node.address, "/acme/model/resolve/main/config.json").body == FILES["config.json"]
+    with closing(HTTPConnection(node.address)) as slow:  # the node syncs when its last client has left
+        slow.request("GET", "/acme/model/resolve/main/model.bin")
+        slow.getresponse()
+        assert ask(node.address, "/acme/model/resolve/main/model.bin").body == FILES["model.bin"]
+        disk.cut(bob)
+
+    def wrong():
+        return [blob for blob in disk.path.glob("hub/*/blobs/[0-9a-f]*") if not is_right(blob)]
+
+    def is_right(blob):
+        with suppress(FileNotFoundError):
+            return blob.read_bytes() in FILES.values()
+        return True
+
+    assert wrong() or not disk.is_xfs
+    if then == "node":
+        node = bob.serve(*NODE)
+        wait_until(lambda: not wrong(), "the damaged file is removed")
+        assert ask(node.address, "/acme/model/resolve/main/model.bin").body == FILES["model.bin"]
+    assert not wrong_in(Path(bob.ok("pull", "hf://acme/model").out.split()[-1]).parent)
+    bob.ok("verify")
 
 
 def test_a_found_file_stays_the_users(disk, bob, hub):

@@ -47,16 +47,18 @@ from megalfs.node.pull.reading import Coming, Reading
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
 from megalfs.store.claim import has_partial
-from megalfs.store.files import real_path, sync_or_remove
+from megalfs.store.files import real_path
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_users_blob
-from megalfs.store.hf_links import drop_broken_links
+from megalfs.store.hf_unsynced import sync_marked
 from megalfs.store.link_file import link_file
-from megalfs.store.mounts import outages
+from megalfs.store.mounts import hangs, outages
 from megalfs.store.nfs import WriteCheck
 from megalfs.store.path_marks import is_found, note_writing
 from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from megalfs.node.node import PeerNode
     from megalfs.store.hf_cache import HfCache
     from megalfs.store.hf_found import FoundModels
@@ -116,6 +118,7 @@ class HubFiles:
         self._failed: set[_Download] = set()  # their descriptors stay open until their last reader has left
         self._spoiled = SpoiledFiles(others.directory / "spoiled", node.now)
         self._stalled: set[Oid] = set()  # files whose next bytes are late, or have failed to come
+        self._unsynced: set[Path] = set()  # the blobs of downloads
         self._tasks = Tasks()
         self._passing = Passing(node)
         self._stop = StopSignal()
@@ -164,13 +167,15 @@ class HubFiles:
             self._spoiled.note(oid)
 
     async def close(self) -> None:
-        """Stops all downloads, and keeps their partials."""
+        """Stops all downloads, keeps their partials, and syncs the finished ones."""
         self._stop.set()
         await self._tasks.close()
         for oid, download in list(self._coming.items()):
             await self._close(oid, download)
         while self._failed:
             await self._failed.pop().reading.close()
+        for blob in list(self._unsynced):
+            await asyncio.to_thread(self._sync, blob)
 
     async def _close(self, oid: Oid, download: _Download) -> None:
         """Stops a download, and records the refutations that no client saw. The stop itself can cause one."""
@@ -459,6 +464,7 @@ class HubFiles:
         else:
             reading = begin()
             has_turn.set()
+        self._unsynced.add(request.target)
         download = _Download(reading, wanted.file.size, has_turn)
         self._tasks.start(self._hold(turn, wanted.oid, download))
         return download
@@ -504,17 +510,18 @@ class HubFiles:
     def _finish(self, wanted: WantedFile) -> None:
         """Links a downloaded file into its snapshot, and flushes it now that no client waits. Blocks."""
         self.link_into_cache(wanted)
-        blob = self._cache.blob(wanted.repo, wanted.file)
-        try:
-            if self._node.settings.durable and not is_foreign(self._node.store, real_path(blob)):
-                with contextlib.suppress(FileNotFoundError):
-                    sync_or_remove(blob)
-        except (MegalfsError, OSError) as error:
-            drop_broken_links(blob)
-            log.warning("cannot store %s, so it must be downloaded again: %s", wanted.file.path, error)
+        self._sync(blob := self._cache.blob(wanted.repo, wanted.file))
         with contextlib.suppress(MegalfsError, OSError):
             if not is_foreign(self._node.store, real_path(blob)):
                 show_new(self._node.store, self._cache, wanted)
+
+    def _sync(self, blob: Path) -> None:
+        try:
+            if not hangs(blob):
+                sync_marked(blob)
+        except OSError as error:
+            log.warning("cannot store %r, so it must be downloaded again: %s", str(blob), error)
+        self._unsynced.discard(blob)
 
     def _begin(self, wanted: WantedFile, request: PullRequest) -> Coming:
         if self._others.are_there:

@@ -17,6 +17,7 @@ from megalfs.errors import BusyError, MegalfsError, SpaceError, StoreError, Temp
 from megalfs.net.hf import Hub, HubLimitError
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import in_daemon_thread
+from megalfs.store.hf_unsynced import recover, withdraw_marked
 from megalfs.store.mounts import hangs, thread_time
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class LoadedModels:
 
     async def _watch(self) -> None:
         await in_daemon_thread(self._found.sweep)
+        self._tasks.start(in_daemon_thread(self._recover))
         for place in self._node.settings.hub_caches:
             if not await in_daemon_thread(
                 lambda each: hangs(each) or os.access(each, os.R_OK | os.X_OK), place
@@ -68,6 +70,17 @@ class LoadedModels:
                 log.warning("hub_caches names %s, which is missing or unreadable", place)
         self._tasks.keep_running(self._scan_for_ever)
         self._tasks.keep_running(self._follow_downloads)
+
+    def _recover(self) -> None:
+        """Checks the downloads that the last node had not synced, and offers the intact ones again. Blocks."""
+        store, folders, withdrawn = self._node.store, self._found.own_folders(), []
+        with suppress(MegalfsError):
+            withdrawn = withdraw_marked(store, folders)
+        recover(store, folders)
+        for oid in withdrawn:
+            with suppress(MegalfsError):
+                store.recheck(oid)
+            self._node.announcer.wake()
 
     async def _scan_for_ever(self) -> None:
         while True:

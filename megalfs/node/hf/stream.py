@@ -19,6 +19,7 @@ from megalfs.node.pull.reading import LastByte
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.arriving import ArrivingFile
 from megalfs.store.files import is_network_file_system
+from megalfs.store.hf_unsynced import mark_unsynced
 from megalfs.store.partial import Partial
 
 if TYPE_CHECKING:
@@ -111,6 +112,8 @@ class HubStream:
             partial.check_written()
             partial.discard()
             raise IntegrityError(f"the bytes from {self._upstream.name} do not match {self._oid}")
+        if self._node.settings.durable:
+            mark_unsynced(self._target, partial.fd)
         stamp = partial.commit(replace=True, durable=False, named=self._last.named)
         self._node.store.adopt(self._target, manifest, stamp=stamp, is_computed=True)
         self._node.announcer.wake()

@@ -23,6 +23,7 @@ from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.stream import PlainPull
 from megalfs.node.threads import StopSignal
 from megalfs.store.hf_found import is_in_cache
+from megalfs.store.hf_unsynced import mark_unsynced
 from megalfs.store.ingest import publish_many
 from megalfs.store.partial import Partial
 from megalfs.store.path_marks import mark_pulled, note_found, unmark_pulled
@@ -136,6 +137,8 @@ class Placement:
         target = self._request.target
         if is_in_cache(target) and not target.exists():  # or other pulls would take it for a client's file
             mark_pulled(self._node.store.root, target, self._request.oid)
+        if is_in_cache(target) and self._node.settings.durable and not partial.will_sync:
+            mark_unsynced(target, partial.fd)
         return among_other_pulls(target, lambda: self._rename(partial, fds))
 
     def _unmark(self) -> None:

@@ -146,7 +146,8 @@ def test_a_parallel_downloader_gets_only_proven_bytes(tmp_path, hub, agent, stop
         async with hub_node(tmp_path, hub.url) as node:
             assert await reads(node, (0, stop), agent)
             assert hub.flips is None
-            assert len(list(tmp_path.glob("hub/*/blobs/*"))) == 1, "no spare link for each range"
+            [blob] = tmp_path.glob("hub/*/blobs/[!.]*")
+            assert blob.stat().st_nlink == 1, "no spare link for each range"
 
     asyncio.run(run())
 
