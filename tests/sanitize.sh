@@ -14,7 +14,6 @@ MEGALFS_SANITIZE=1 "$python" -W ignore setup.py -q build_ext --build-temp "$buil
 cp megalfs_ext/*.py megalfs_ext/*.pyi "$build/megalfs_ext/"
 mkdir -p "$build/tests/ext"
 cp tests/ext/test_kernels*.py "$build/tests/ext/"
-rm "$build/tests/ext/test_kernels_wrong.py"  # compiles a module of its own, from sources that are not here
 cp -R tests/ext/vectors "$build/tests/ext/"
 cp tests/fuzz/fuzz_weights.py "$build/tests/"
 cp pyproject.toml "$build/"

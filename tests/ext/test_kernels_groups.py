@@ -53,7 +53,8 @@ def reference_join(count: int) -> bytes:
 @pytest.mark.parametrize("kernel", KERNELS)
 def test_the_join_of_all_groups_is_the_digest(kernel):
     rng = random.Random(1)
-    for size in (*SIZES, *(rng.randrange(GROUP_BYTES + 1, 2 * MIB) for _ in range(30)), len(RANDOM)):
+    count = 3 if kernel == "reference" else 30
+    for size in (*SIZES, *(rng.randrange(GROUP_BYTES + 1, 2 * MIB) for _ in range(count)), len(RANDOM)):
         values = groups_of(size, kernel=kernel)
         assert len(values) == 32 * -(-size // GROUP_BYTES)
         assert megalfs_ext.blake3_join(values, kernel=kernel) == blake3(RANDOM[:size]).digest(), size

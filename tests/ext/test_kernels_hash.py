@@ -51,6 +51,11 @@ SIZES = sorted(
 )
 
 
+def around_the_lanes(*counts: int) -> list[tuple[str, int]]:
+    """Each compiled kernel with each count of segments. The portable one is slow, and has no lanes."""
+    return [(name, n) for name in SHA256_COMPILED for n in counts if name != "portable" or n <= 11]
+
+
 def le64(values) -> bytes:
     return b"".join(int(value).to_bytes(8, "little") for value in values)
 
@@ -234,8 +239,7 @@ def test_segments_hold_and_tampered_ones_are_named(kernel, count):
         assert megalfs_ext.verify_segments(buffer, wrong, kernel=kernel) == expected
 
 
-@pytest.mark.parametrize("kernel", SHA256_COMPILED)
-@pytest.mark.parametrize("count", [11, 12, 13, 15, 16, 17, 19, 32, 33])
+@pytest.mark.parametrize(("kernel", "count"), around_the_lanes(11, 12, 13, 15, 16, 17, 19, 32, 33))
 def test_many_segments_in_any_order_share_the_lanes(kernel, count):
     """Around the sixteen lanes of AVX-512, and what is left for pairs behind them."""
     order = random.Random(count).choices(range(5), k=count)
@@ -293,8 +297,7 @@ def test_segments_of_a_file_of_every_length(kernel, segments_of):
         assert verify_file(fd, size, offsets, links, kernel=kernel) == [len(offsets) - 1], size
 
 
-@pytest.mark.parametrize("kernel", SHA256_COMPILED)
-@pytest.mark.parametrize("count", [0, 1, 2, 3, 11, 12, 13, 15, 16, 17, 33])
+@pytest.mark.parametrize(("kernel", "count"), around_the_lanes(0, 1, 2, 3, 11, 12, 13, 15, 16, 17, 33))
 def test_segments_of_a_file_in_any_order(kernel, count, segments_of):
     """Tampered segments are reported, wherever they and the short last segment fall among the lanes."""
     rng = random.Random(count)

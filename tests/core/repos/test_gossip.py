@@ -305,26 +305,25 @@ def test_both_sides_of_an_equivocation_are_kept_and_passed_on(gossip: Gossip) ->
 # --- many nodes ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", [1])
-def test_200_nodes_learn_every_repository(seed: int) -> None:
-    print(f"seed {seed}")
-    world = GossipWorld(200, seed=seed)
+@pytest.mark.parametrize("count", [60, pytest.param(200, marks=pytest.mark.long)])
+def test_many_nodes_learn_every_repository(count: int) -> None:
+    world = GossipWorld(count, seed=1)
     world.random_graph(4)
-    repos = {world.own_repo(number, f"repo{number}") for number in range(0, 200, 4)}
+    repos = {world.own_repo(number, f"repo{number}") for number in range(0, count, 4)}
     world.run(3.0)
     for number, node in enumerate(world.nodes):
         known = {each.body.repo for each in node.gossip.known("repo")}  # type: ignore[union-attr]
-        assert known == repos, f"seed {seed}: node {number} knows {len(known)} of {len(repos)}"
+        assert known == repos, f"node {number} knows {len(known)} of {len(repos)}"
     before = [node.received for node in world.nodes]
     world.run(INTERVAL_S)
     for number, node in enumerate(world.nodes):
-        # One interval carries digests and the liveness announcements of 200 nodes, each at most once per link.
+        # One interval carries digests and the liveness announcements of all nodes, each at most once per link.
         per_interval = node.received - before[number]
-        assert per_interval <= (200 + 4) * len(node.links), f"seed {seed}: node {number}: {per_interval}"
-        assert node.gossip.counters["learned"] <= 50 + 200 * 4
+        assert per_interval <= (count + 4) * len(node.links), f"node {number}: {per_interval}"
+        assert node.gossip.counters["learned"] <= len(repos) + count * 4
         assert not node.drops
     world.run(2.0)
-    assert {len(node.gossip.known("node")) for node in world.nodes} == {200}
+    assert {len(node.gossip.known("node")) for node in world.nodes} == {count}
 
 
 @pytest.mark.parametrize("seed", range(2))

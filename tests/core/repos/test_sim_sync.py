@@ -12,7 +12,7 @@ from sim.sync_world import BUNDLE_S, SYNC_S, SyncWorld
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.sync import RETRY_S_MAX
 
-SEEDS = range(6 if IS_LONG else 2)
+SEEDS = range(6 if IS_LONG else 1)
 OWNER, SECOND, THIRD, LATE = range(4)
 FLOOD_S = 2.0  # an announcement over a few slow links
 

@@ -18,7 +18,7 @@ TESTS = Path(__file__).parents[2]
 SCRIPT = """
 import megalfs.core.swarm.swarm
 from sim.scenes import broadcast, measure
-world, seeder, nodes = broadcast(6, 12.5e6, seed=7)
+world, seeder, nodes = broadcast(6, 12.5e6, chunks=300, seed=7)
 world.run(limit=100 * world.size / 12.5e6)
 print(megalfs.core.swarm.swarm.__file__.rpartition(".")[2], *(node.finished_at for node in nodes))
 print(measure(world, seeder.host, nodes))

@@ -132,9 +132,9 @@ def test_promises_of_pieces_that_came_from_elsewhere_do_not_count(count: int, wa
     assert not asked(solo)
 
 
-@pytest.mark.parametrize("seed", [1, 2] if IS_LONG else [1])
-def test_two_racks_of_sixteen_fetch_far_pieces_about_once(seed: int) -> None:
-    world, trunks = in_racks("a" * 16 + "b" * 16, RATE, RATE / 2, chunks=100, seed=seed)
+@pytest.mark.parametrize(("members", "seed"), [(16, 1), (16, 2)] if IS_LONG else [(8, 1)])
+def test_two_racks_fetch_far_pieces_about_once(members: int, seed: int) -> None:
+    world, trunks = in_racks("a" * members + "b" * members, RATE, RATE / 2, chunks=100, seed=seed)
     world.run(limit=60)
     assert sum(trunk.carried for trunk in trunks) <= 1.1 * world.size
 

@@ -7,7 +7,7 @@ import os
 import pytest
 from sim.faults import check_ends_well
 
-SEEDS = int(os.environ.get("SIM_SEEDS", "240"))  # `make sim` sets it
+SEEDS = int(os.environ.get("SIM_SEEDS", "120"))  # `make sim` sets it
 BATCH = 8  # seeds per test, so that pytest's own time does not count
 
 

@@ -37,27 +37,17 @@ def seconds(node: Node) -> float:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_eight_equal_links_reach_the_limit(seed: int) -> None:
-    result = finish(*broadcast(8, RATE, seed=seed))
-    assert result.efficiency >= 0.95
-    assert result.seeder_copies <= 1.06
-    assert result.redundant <= 0.01
-
-
-def test_sixteen_equal_links_reach_the_limit() -> None:
-    result = finish(*broadcast(16, 50 * MBIT))
-    assert result.efficiency >= 0.94
-    assert result.seeder_copies <= 1.06
-    assert result.redundant <= 0.01
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-def test_reports_of_5_ms_cost_no_efficiency(seed: int) -> None:
-    world, seeder, nodes = broadcast(8, RATE, seed=seed)
-    world.report_s = 0.005
-    print(f"seed {seed}")
+@pytest.mark.parametrize(
+    ("leechers", "rate", "report_s", "efficiency"),
+    [(8, RATE, 0.005, 0.95), *[(8, RATE, 0.0, 0.95), (16, 50 * MBIT, 0.0, 0.94)] * IS_LONG],
+)
+def test_equal_links_reach_the_limit(
+    seed: int, leechers: int, rate: float, report_s: float, efficiency: float
+) -> None:
+    world, seeder, nodes = broadcast(leechers, rate, seed=seed)
+    world.report_s = report_s
     result = finish(world, seeder, nodes)
-    assert result.efficiency >= 0.95
+    assert result.efficiency >= efficiency
     assert result.seeder_copies <= 1.06
     assert result.redundant <= 0.01
 
