@@ -4,6 +4,7 @@ The Hub's clients give up after 10 seconds without a byte. Python's `http.client
 99 of them. So one interim response carries many signs: its reason phrase grows by one byte for each. llama.cpp accepts
 no header there. The `fetch` of Node.js fails on `100 Continue`, and gets a whole `102 Processing` for each sign.
 Rust's `hf-hub` before 1.0 can take any interim response for the answer. It has no time-out, so it gets no sign.
+OkHttp skips only one interim response, so that one carries all signs.
 """
 
 from __future__ import annotations
@@ -47,12 +48,14 @@ async def signs_of_life(request: web.Request) -> AsyncIterator[None]:
 
 def send_sign_of_life(request: web.Request) -> None:
     """Sends a few bytes that are not yet the response."""
-    is_patient = OLD_RUST_CLIENT in request.headers.get("User-Agent", "")
-    if request.transport is None or request.version < (1, 1) or is_patient:
+    agent = request.headers.get("User-Agent", "")
+    if request.transport is None or request.version < (1, 1) or OLD_RUST_CLIENT in agent:
         return
     count = _unfinished.get(request.writer)
     if "Sec-Fetch-Mode" in request.headers:
         sign, count = _PROCESSING + _END, 0
+    elif "okhttp/" in agent:
+        sign, count = b"." if count else _CONTINUE, 1
     elif count is None:  # a proxy forwards only whole responses
         sign, count = _CONTINUE + _END, 0
     elif count == SIGNS_IN_ONE:

@@ -58,6 +58,13 @@ def test_fetch_gets_no_100_continue(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert received(tmp_path, monkeypatch, 3, "sec-fetch-mode: cors\r\n") == [b"HTTP/1.1 102 Processing"] * 3
 
 
+@pytest.mark.parametrize("signs", [1, 2, SIGNS_IN_ONE + 2])
+def test_okhttp_gets_one_interim_response(tmp_path, monkeypatch, signs):
+    """Its `CallServerInterceptor` takes a second one for the answer."""
+    [interim] = received(tmp_path, monkeypatch, signs, "User-Agent: okhttp/3.13.1\r\n")
+    assert interim == b"HTTP/1.1 100 Continue" + b"." * (signs - 1)
+
+
 @pytest.mark.parametrize("method", ["HEAD", "GET"])
 def test_a_client_gets_signs_while_the_index_is_busy(tmp_path, monkeypatch, method):
     sent, waits = Event(), []
