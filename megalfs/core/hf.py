@@ -201,8 +201,17 @@ def best_of(listings: Sequence[CachedCommit]) -> CachedCommit | None:
     """Merges the listings of several machines. The commit with the most stored bytes is the likeliest to load.
 
     Its complete list takes precedence, since a snapshot may have edited files. One machine's word makes it closed.
+    A list that went through a node lacks the Xet hashes, so any list may supply them.
     """
     by_size = sorted(listings, key=lambda each: each.absent_bytes - sum(file.size for file in each.files))
     same = [each for each in by_size if each.id == by_size[0].id]
-    found = merged(sorted(same, key=lambda each: is_provisional(each.files)))
-    return None if found is None else replace(found, is_closed=any(each.is_closed for each in listings))
+    if (found := merged(sorted(same, key=lambda each: is_provisional(each.files)))) is None:
+        return None
+    hashes = {
+        f.oid: f.xet_hash for each in same for f in each.files if f.oid and f.xet_hash not in {"", MASK}
+    }
+    files = [
+        replace(file, xet_hash=hashes[file.oid]) if file.oid in hashes and not file.xet_hash else file
+        for file in found.files
+    ]
+    return replace(found, files=files, is_closed=any(each.is_closed for each in listings))

@@ -107,7 +107,7 @@ def test_a_download_outlasts_a_restart_of_the_node(tmp_path, hub):
     assert [path.read_bytes() for path in client.cache.rglob("*.gguf")] == [WEIGHTS]
 
 
-@pytest.mark.parametrize("lister", ["ann", "bob"])
+@pytest.mark.parametrize("lister", ["ann", "bob", "bob, and ann without hashes"])
 def test_a_neighbour_sends_the_file_while_the_hub_is_away(tmp_path, lister):
     """Only the stored list of a client names the file's Xet hash."""
     with ExitStack() as stack:
@@ -117,10 +117,13 @@ def test_a_neighbour_sends_the_file_while_the_hub_is_away(tmp_path, lister):
             fill_cache(bob.directory / ".cache/huggingface/hub", NAME, model)
             client = hf_client(tmp_path / "ann", hub.url)
             client.ok("hf", "download", NAME, "--include", "config.json")
-        if lister == "bob":  # the client is another user's, so its node does not read its cache
+        if lister != "ann":  # the client is another user's, so its node does not read its cache
             [tree] = client.cache.glob("*/trees")
             shutil.copytree(tree, bob.directory / tree.relative_to(client.home))
-            ann.environ["HF_HUB_CACHE"] = str(tmp_path / "empty")
+            ann.environ["HF_HUB_CACHE"] = str(tmp_path / "other")
+        if "without" in lister:
+            [listed] = shutil.copytree(tree.parent, tmp_path / "other" / tree.parent.name).glob("trees/*")
+            listed.write_text(listed.read_text().replace('"xet_hash"', '"unknown"'))
         ann.ok("auth", "new-cluster", "secret")
         for each in (ann, bob):
             each.environ["MEGALFS_CLUSTER_SECRET"] = str(ann.directory / "secret")
