@@ -50,20 +50,23 @@ def sync_marked(blob: Path) -> None:
     _mark_of(blob).unlink(missing_ok=True)
 
 
-def withdraw_marked(store: Store, folders: Iterable[Path]) -> list[Oid]:
-    """Stops offering the marked blobs in some repositories' directories, and returns them for `Store.recheck`."""
-    marked = [(Oid.parse(blob.name), blob) for blob in _marked_in(folders)]
-    store.withdraw_all(marked)
-    return [oid for oid, _ in marked]
+def marked_in(folders: Iterable[Path]) -> list[Path]:
+    """The marked blobs in some repositories' directories. They need not exist."""
+    blobs = []
+    for folder in folders:
+        with suppress(OSError):
+            marks = files.real_path(folder / "blobs").glob(f".{'[0-9a-f]' * 64}{SUFFIX}")
+            blobs += [mark.with_name(mark.name[1:65]) for mark in marks]
+    return blobs
 
 
-def recover(store: Store, folders: Iterable[Path], progress: Callable[[int], None] | None = None) -> None:
-    """Hashes the marked blobs in some repositories' directories, and syncs or removes them.
+def recover(store: Store, marked: Iterable[Path], progress: Callable[[int], None] | None = None) -> None:
+    """Hashes marked blobs, and syncs or removes them.
 
     Args:
         progress: called with bytes hashed; it may raise to stop the hashing.
     """
-    for blob in _marked_in(folders):
+    for blob in marked:
         try:
             restore_name(blob)
             if _is_damaged(blob, progress):
@@ -73,15 +76,6 @@ def recover(store: Store, folders: Iterable[Path], progress: Callable[[int], Non
             sync_marked(blob)
         except (OSError, StoreError, SpaceError, BusyError) as error:
             log.warning("cannot check %r, which was not synced: %s", str(blob), error)
-
-
-def _marked_in(folders: Iterable[Path]) -> list[Path]:
-    blobs = []
-    for folder in folders:
-        with suppress(OSError):
-            marks = files.real_path(folder / "blobs").glob(f".{'[0-9a-f]' * 64}{SUFFIX}")
-            blobs += [mark.with_name(mark.name[1:65]) for mark in marks]
-    return blobs
 
 
 def _is_damaged(blob: Path, progress: Callable[[int], None] | None) -> bool:

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.errors import BusyError, MegalfsError, SpaceError, StoreError, TemporaryError
+from megalfs.formats.ids import Oid
 from megalfs.net.hf import Hub, HubLimitError
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import in_daemon_thread
-from megalfs.store.hf_unsynced import recover, withdraw_marked
+from megalfs.store.hf_unsynced import marked_in, recover
 from megalfs.store.mounts import hangs, thread_time
 
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfRepo
-    from megalfs.formats.ids import Oid
     from megalfs.node.hf.answers import KnownHub
     from megalfs.node.hf.others import Others
     from megalfs.node.node import PeerNode
@@ -73,11 +73,12 @@ class LoadedModels:
 
     def _recover(self) -> None:
         """Checks the downloads that the last node had not synced, and offers the intact ones again. Blocks."""
-        store, folders, withdrawn = self._node.store, self._found.own_folders(), []
+        store = self._node.store
+        marked = [(Oid.parse(blob.name), blob) for blob in marked_in(self._found.own_folders())]
         with suppress(MegalfsError):
-            withdrawn = withdraw_marked(store, folders)
-        recover(store, folders)
-        for oid in withdrawn:
+            store.withdraw_all(marked)
+        for oid, blob in marked:
+            recover(store, [blob])
             with suppress(MegalfsError):
                 store.recheck(oid)
             self._node.announcer.wake()

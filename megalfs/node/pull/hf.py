@@ -39,7 +39,7 @@ from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_directory import NOTES, HfDirectory, holds_file
 from megalfs.store.hf_found import is_folder, is_in_cache, is_local_download, is_users_blob
 from megalfs.store.hf_lists import record_list, recorded_list
-from megalfs.store.hf_unsynced import recover
+from megalfs.store.hf_unsynced import marked_in, recover
 from megalfs.store.ingest import publish_many, take_up
 from megalfs.store.key_log import key_log
 from megalfs.store.moves import follow_move
@@ -142,9 +142,8 @@ class HfPull:
             self._has_many = are_many(files)
             self._others.note(self._access.hub, self._target.repo, commit)
         if not self._found.would_wait(self._target.repo):
-            recover(
-                self._node.store, [self._access.cache.directory / self._target.repo.folder], self.stop.go_on
-            )
+            folder = self._access.cache.directory / self._target.repo.folder
+            recover(self._node.store, marked_in([folder]), self.stop.go_on)
         for file in files:
             self._found.look_for(self._target.repo, commit.id, file)
         if self._typed is not None:
