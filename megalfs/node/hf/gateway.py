@@ -66,7 +66,7 @@ from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.range_reads import RangeReads, joins_ranges, reads_parts
 from megalfs.node.hf.snapshots import show_new
-from megalfs.node.hf.spoiled import accepted_ranges, keeps_all_bytes
+from megalfs.node.hf.spoiled import accepted_ranges, drop_unfinished, keeps_all_bytes, may_append_whole_file
 from megalfs.node.hf.unlisted import OF_THE_DISK, describe, has_moved, is_verdict
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.hf.xet import TOKEN_PATH, UNIT_PATH, XetReads
@@ -98,6 +98,9 @@ RETRY_S = 1.0
 ADMITTED_S = 600.0  # before a token is shown to the Hub again
 _FORWARDED_HEADERS = frozenset(
     {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
+)
+_START_ANEW = (
+    "earlier bytes of this file may be wrong; delete the unfinished file, or use force_download=True"
 )
 _PATHS = ("/api/", "/reconstruction", "/v1/reconstructions/", "/v2/", "/oauth/", "/papers/")
 
@@ -406,12 +409,23 @@ class HubGateway:
         if request.method == "HEAD":
             async with signs_of_life(request):
                 await for_asker(self._files.link_into_cache, wanted)
+                if (
+                    file.oid is not None
+                    and self._files.is_spoiled(file.oid)
+                    and may_append_whole_file(request)
+                ):
+                    await for_asker(self._start_anew, request, wanted)
                 if file.oid is None and wanted.is_hub_away:
                     # After a failed HEAD, transformers goes on without an optional file. A failed GET stops it.
                     await in_daemon_thread(self._read_small, wanted)
             headers |= {"Content-Length": str(file.size), **self._xet.headers(request, wanted)}
             return web.Response(headers=headers)
         return await self._content(request, wanted, headers)
+
+    def _start_anew(self, request: web.Request, wanted: WantedFile) -> None:
+        """Keeps a client of the node's own cache from resuming, which would be refused. Blocks."""
+        if _is_owner(request) and not self._found.would_wait(wanted.repo):
+            drop_unfinished(self._cache, wanted)
 
     def _lacks_only_api(self, request: web.Request, began: float) -> bool:
         """Whether a file's own URL is the way to it. Bytes wait for a second try of the API, to be shared. Blocks."""
@@ -456,6 +470,8 @@ class HubGateway:
         is_resuming = request.headers.get("Range", "").endswith("-") and not keeps_all_bytes(request)
         # A client that gets 200 in answer to a Range drops the bytes that it has. The others got only proven ones.
         if span is None or (is_resuming and file.oid is not None and self._files.is_spoiled(file.oid)):
+            if span is not None and span[0] and may_append_whole_file(request):
+                return web.Response(status=409, reason=_START_ANEW)  # it might append a body too
             return await self._send(request, wanted, (0, file.size), headers, 200)
         start, stop = span
         if start >= stop:

@@ -36,7 +36,7 @@ def show_new(store: Store, cache: HfCache, wanted: WantedFile) -> None:
     if cache.has_symlinks(repo):  # a client is replacing the link
         return
     blob, shown = real_path(cache.blob(repo, file).parent) / file.etag, cache.make_shown(repo, commit, file)
-    with _client_lock(cache.directory / ".locks" / repo.folder / f"{file.etag}.lock", blob):
+    with client_lock(cache, wanted, blob):
         has_client = os.path.lexists(f"{blob}.downloadInProgress")  # llama.cpp takes no lock
         if has_client or os.path.lexists(shown) or blob.is_symlink():
             return
@@ -49,9 +49,14 @@ def show_new(store: Store, cache: HfCache, wanted: WantedFile) -> None:
 
 
 @contextmanager
-def _client_lock(path: Path, blob: Path) -> Iterator[None]:
-    """Takes the lock that huggingface_hub holds for a download. Raises OSError instead of waiting."""
-    with blob.open("rb") as probe:  # without flock, clients wait until the lock file is gone
+def client_lock(cache: HfCache, wanted: WantedFile, existing: Path) -> Iterator[None]:
+    """Takes the lock that huggingface_hub holds for a download. Raises OSError instead of waiting.
+
+    Args:
+        existing: any file in the same cache.
+    """
+    path = cache.directory / ".locks" / wanted.repo.folder / f"{wanted.file.etag}.lock"
+    with existing.open("rb") as probe:  # without flock, clients wait until the lock file is gone
         fcntl.flock(probe, fcntl.LOCK_SH | fcntl.LOCK_NB)
         unlock(probe.fileno())
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -9,24 +9,30 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.node.hf.snapshots import client_lock
 from megalfs.node.http.signs_of_life import OLD_RUST_CLIENT
 
 if TYPE_CHECKING:
     from aiohttp import web
 
     from megalfs.formats.ids import Oid
+    from megalfs.node.hf.wanted import WantedFile
+    from megalfs.store.hf_cache import HfCache
 
 log = logging.getLogger(__name__)
 
 KEPT_S = 30 * 86400.0
 _LLAMA_CPP = "llama-cpp"  # builds since 2026 add their number
 _DOWNLOADERS = ("Wget/", "aria2/")
+_HUB_VERSION = re.compile(r"hf_hub/([0-9]{1,4})\.([0-9]{1,4})\.([0-9]{1,4})")
+_SCRIPTS = ("python-requests/", "python-urllib3/")
 
 
 def accepted_ranges(request: web.Request) -> str:
@@ -45,6 +51,25 @@ def keeps_all_bytes(request: web.Request) -> bool:
     if OLD_RUST_CLIENT in agent:
         return request.headers.get("Range", "bytes=0-0") != "bytes=0-0"
     return (agent == _LLAMA_CPP or agent.startswith(_DOWNLOADERS)) and "/resolve/" in request.path
+
+
+def may_append_whole_file(request: web.Request) -> bool:
+    """Whether a resuming client may overlook that it gets the whole file.
+
+    Scripts often check only for an error. `huggingface_hub` checks the status since 0.36.2 and 1.4.1.
+    """
+    agent = request.headers.get("User-Agent", "")
+    if (found := _HUB_VERSION.search(agent)) is not None:
+        version = tuple(map(int, found.groups()))
+        return version < (0, 36, 2) or (1, 0, 0) <= version < (1, 4, 1)
+    return agent.startswith(_SCRIPTS) and "If-Range" not in request.headers
+
+
+def drop_unfinished(cache: HfCache, wanted: WantedFile) -> None:
+    """Removes a client's unfinished file from the cache, unless a client is writing it. Blocks."""
+    unfinished = Path(f"{cache.blob(wanted.repo, wanted.file)}.incomplete")
+    with suppress(OSError), client_lock(cache, wanted, unfinished):
+        unfinished.unlink()
 
 
 class SpoiledFiles:

@@ -11,7 +11,7 @@ from random import Random
 from urllib.request import urlopen
 
 import pytest
-from hub_nodes import get, hub_node
+from hub_nodes import get, hub_node, oid_of
 from stand_in_hub import StandInHub
 
 from megalfs.errors import SpaceError
@@ -43,6 +43,23 @@ def test_a_restarted_node_remembers_wrong_bytes_for_a_while(tmp_path: Path, hub:
         async with hub_node(tmp_path, hub.url) as node:
             assert (await get(node, FILE, Range="bytes=2000-")).status == 206
         assert not mark.exists()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("agent", ["python-requests/2.32.5", "python-urllib3/2.5.0"])
+def test_a_script_is_told_to_start_again(tmp_path, hub, agent):
+    """`download-model.py` of text-generation-webui appends every successful answer to its unfinished file."""
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            with pytest.raises(Exception, match="IncompleteRead"):
+                await get(node, FILE, User_Agent=agent)
+            resumed = await get(node, FILE, User_Agent=agent, Range="bytes=2000-")
+            assert (resumed.status, resumed.body) == (409, b"")
+            aware = {"Range": "bytes=2000-", "If_Range": f'"{oid_of(WEIGHTS)}"'}
+            for headers in ({}, {"Range": "bytes=0-"}, aware):
+                assert (await get(node, FILE, User_Agent=agent, **headers)).body == WEIGHTS
 
     asyncio.run(run())
 

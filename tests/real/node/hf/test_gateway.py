@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from random import Random
 from resource import RLIMIT_FSIZE, prlimit
 from urllib.request import urlopen
 
@@ -334,6 +335,25 @@ def test_a_wrong_byte_reaches_no_cache_of_another_user(
     guest.run("hf", "download", "acme/minilm")
     guest.ok("hf", "download", "acme/minilm")
     assert (snapshot(guest) == FILES, upstream.flips) == (True, None)
+
+
+@pytest.mark.parametrize("has_own_cache", [False, True])
+def test_an_old_client_does_not_append_the_whole_file_to_wrong_bytes(
+    new_gateway, upstream, tmp_path, has_own_cache
+):
+    """It ignores status 200 in answer to a range, and writes blocks of 10 MiB."""
+    upstream.add("acme/long", {"model.bin": (weights := Random(3).randbytes(21 << 20))})
+    upstream.flips, upstream.limiter = 1000, RateLimiter(20 << 20)
+    node, client = new_gateway(version="old xet")
+    if has_own_cache:
+        client = hf_client(tmp_path / "guest", f"http://{node.address}", "old xet")
+    assert client.run("hf", "download", "acme/long").code
+    if has_own_cache:
+        assert "use force_download=True" in client.run("hf", "download", "acme/long").out
+        assert [each.stat().st_size for each in client.cache.rglob("*.incomplete")] == [20 << 20]
+    client.ok("hf", "download", "acme/long", *["--force-download"] * has_own_cache)
+    assert [path.read_bytes() == weights for path in client.cache.rglob("model.bin")] == [True]
+    assert not list(client.cache.rglob("*.incomplete"))
 
 
 VOCABULARY = {"hello": 0, "[UNK]": 1}
