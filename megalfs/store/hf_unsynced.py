@@ -36,8 +36,9 @@ def mark_unsynced(blob: Path, fd: int) -> None:
     """Marks the finished download in `fd`, which is about to become `blob`."""
     with suppress(OSError):
         written_ns = os.fstat(fd).st_mtime_ns
-        _mark_of(blob).touch()
-        os.utime(_mark_of(blob), ns=(written_ns, written_ns))
+        _mark_of(blob).unlink(missing_ok=True)  # in a shared cache, it may be another user's symlink
+        with _mark_of(blob).open("xb") as mark:
+            os.utime(mark.fileno(), ns=(written_ns, written_ns))
 
 
 def sync_marked(blob: Path) -> None:

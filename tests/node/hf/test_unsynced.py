@@ -100,3 +100,11 @@ def test_the_download_is_synced_while_a_clients_copy_has_its_name(blob, monkeypa
     monkeypatch.setattr("megalfs.store.files.sync", lambda fd: synced.append(os.fstat(fd).st_ino))
     hf_unsynced.sync_marked(blob)
     assert synced == [ours]
+
+
+def test_a_mark_follows_no_symlink(tmp_path):
+    (tmp_path / ".blob.unsynced").symlink_to("elsewhere")
+    with (tmp_path / "download").open("wb") as file:
+        hf_unsynced.mark_unsynced(tmp_path / "blob", file.fileno())
+    assert not (tmp_path / "elsewhere").exists()
+    assert (tmp_path / ".blob.unsynced").is_file()
