@@ -8,8 +8,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from git.repos.test_p2p_bundles import asked, running_trio
 from helpers_p2p import P2pNode
+from real.git.repos.test_p2p_bundles import asked, running_trio
 from real.parts import GITS, need
 
 from megalfs.git.lfs.objects import storage_of
