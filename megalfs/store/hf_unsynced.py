@@ -45,9 +45,9 @@ def sync_marked(blob: Path) -> None:
     """Syncs a download, and removes its mark. If the disk has lost bytes, removes the download and raises OSError."""
     if not os.path.lexists(_mark_of(blob)):
         return
-    # While a client's copy has the blob's name, the download has a second link. The node may swap them now.
+    # While a client's copy has the blob's name, the download has only a second link.
     if not (_sync(blob, blob) or any(_sync(blob, link) for link in second_links(blob))):
-        _sync(blob, blob)
+        _sync(blob, blob)  # the node may have given it the name back meanwhile
     _mark_of(blob).unlink(missing_ok=True)
 
 

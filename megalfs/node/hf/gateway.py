@@ -423,7 +423,7 @@ class HubGateway:
         return await self._content(request, wanted, headers)
 
     def _start_anew(self, request: web.Request, wanted: WantedFile) -> None:
-        """Keeps a client of the node's own cache from resuming, which would be refused. Blocks."""
+        """Removes the client's unfinished file from the node's cache, since its resumption would get 409. Blocks."""
         if _is_owner(request) and not self._found.would_wait(wanted.repo):
             drop_unfinished(self._cache, wanted)
 
@@ -471,7 +471,7 @@ class HubGateway:
         # A client that gets 200 in answer to a Range drops the bytes that it has. The others got only proven ones.
         if span is None or (is_resuming and file.oid is not None and self._files.is_spoiled(file.oid)):
             if span is not None and span[0] and may_append_whole_file(request):
-                return web.Response(status=409, reason=_START_ANEW)  # it might append a body too
+                return web.Response(status=409, reason=_START_ANEW)  # no body: the client might append it
             return await self._send(request, wanted, (0, file.size), headers, 200)
         start, stop = span
         if start >= stop:
