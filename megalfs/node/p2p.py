@@ -32,7 +32,7 @@ from megalfs.net.tasks import Tasks
 from megalfs.node import gossip as gossip_driver
 from megalfs.node.gossip import GossipDriver
 from megalfs.node.threads import asker
-from megalfs.store.files import write_atomic
+from megalfs.store.files import write_if_changed
 from megalfs.store.known_nodes import KnownNode
 from megalfs.version import __version__
 
@@ -306,6 +306,6 @@ def _write_certificate(key: NodeKey, directory: Path) -> None:
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         pem = ssl.DER_cert_to_PEM_cert(certificate_of(key))
-        write_atomic(directory / CERTIFICATE_NAME, pem.encode("ascii"))
+        write_if_changed(directory / CERTIFICATE_NAME, pem.encode("ascii"))
     except OSError as error:
         raise StoreError(f"cannot write the certificate in {str(directory)!r}: {error.strerror}") from error

@@ -254,6 +254,15 @@ def write_atomic(
         fsync_dir(path.parent)
 
 
+def write_if_changed(path: Path, content: bytes, *, mode: int = 0o600) -> None:
+    """As `write_atomic`, but leaves an equal file alone. That also works on a full disk."""
+    with contextlib.suppress(OSError):
+        found = path.lstat()
+        if found.st_mode == stat.S_IFREG | mode and path.read_bytes() == content:
+            return
+    write_atomic(path, content, mode=mode)
+
+
 def write_new(path: Path, content: bytes, *, mode: int = 0o600, durable: bool = True) -> bool:
     """Writes `path` only when it does not exist; False when it does.
 
@@ -519,6 +528,15 @@ def write_json(path: Path, document: dict[str, Json], *, durable: bool = False) 
     small file.
     """
     write_atomic(path, (json.dumps(document) + "\n").encode("ascii"), durable=durable)
+
+
+def overwrite_json(path: Path, document: dict[str, Json]) -> None:
+    """Writes into the block that a small JSON file already has, as a full disk allows. This is not atomic."""
+    fd = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        write_all(fd, json.dumps(document).encode("ascii").ljust(os.fstat(fd).st_size), 0)
+    finally:
+        os.close(fd)
 
 
 def read_json(path: Path) -> dict[str, Json] | None:

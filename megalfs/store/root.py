@@ -11,6 +11,7 @@ machine that created the root, so that process records stay comparable.
     manifests/<oid>/<manifest id> from `publish` and `pull`; `.sig` beside it; shared by all hosts
     blobs/<oid>                   small blobs that have no file of their own (trees); shared by all hosts
     key.pem token node.json       per host; also pull-PID.json and tracker-PID.json for running processes
+    node.spare                    per host: the record of a stopped node; a start on a full disk reuses its room
     node-PID-ADDRESS.json         per host: a further node of the process in node.json
     settings-sources.json         per host: the files that last set `keep` and `allow_keys`
     places/<oid>.json names/      per host: the files of each blob, signed names and the highest seq seen
@@ -45,6 +46,7 @@ from megalfs.errors import (
     NotAuthorisedError,
     NotFoundError,
     PolicyError,
+    SpaceError,
     StoreError,
     UsageError,
 )
@@ -57,6 +59,7 @@ from megalfs.store.files import (
     map_os_errors,
     mapped_error,
     nonce,
+    overwrite_json,
     read_json,
     real_path,
     unlock,
@@ -392,19 +395,27 @@ class Root(Struct, frozen=True):
                     "a node of another container runs on this root already", hint="stop that first"
                 )
             path = self._node if running is None or running.listen == listen else self._further_node(listen)
-            self._write_running(path, listen, http_port, quic_port, reached)
+            record = self._record(listen, http_port, quic_port, reached)
+            try:
+                _write_record(path, record)
+            except SpaceError as error:
+                try:
+                    if not path.exists():
+                        self._spare.replace(path)
+                    overwrite_json(path, record)
+                except OSError:
+                    raise error from None
 
-    def _write_running(
-        self, path: Path, listen: str, http_port: int, quic_port: int = 0, reached: tuple[str, ...] = ()
-    ) -> None:
-        with map_os_errors(f"cannot write {str(path)!r}"):
-            ports: dict[str, Json] = {"listen": listen, "http_port": http_port, "quic_port": quic_port}
-            write_json(path, {"owner": self.owner().to_json(), **ports, "reached": list(reached)})
+    def _record(
+        self, listen: str, http_port: int, quic_port: int = 0, reached: tuple[str, ...] = ()
+    ) -> dict[str, Json]:
+        ports: dict[str, Json] = {"listen": listen, "http_port": http_port, "quic_port": quic_port}
+        return {"owner": self.owner().to_json(), **ports, "reached": list(reached)}
 
     def write_pull(self, *, listen: str, http_port: int) -> Path:
         """Records where other processes can query this pull's progress. The file is removed when it ends."""
         path = self.host / f"pull-{os.getpid()}.json"
-        self._write_running(path, listen, http_port)
+        _write_record(path, self._record(listen, http_port))
         return path
 
     def read_pulls(self) -> list[RunningNode]:
@@ -414,7 +425,7 @@ class Root(Struct, frozen=True):
     def write_tracker(self, *, listen: str, http_port: int) -> Path:
         """As `write_pull`, for a tracker. Several may run beside the node."""
         path = self.host / f"tracker-{os.getpid()}.json"
-        self._write_running(path, listen, http_port)
+        _write_record(path, self._record(listen, http_port))
         return path
 
     def read_trackers(self) -> list[RunningNode]:
@@ -462,7 +473,10 @@ class Root(Struct, frozen=True):
                 self._further_node(own[1]).replace(self._node)
             else:
                 if own:
-                    self._node.unlink(missing_ok=True)
+                    try:
+                        self._node.replace(self._spare)
+                    except OSError:  # a full directory may take no new name
+                        self._node.unlink(missing_ok=True)
                 if (lock := _held.pop(self.host, None)) is not None:
                     unlock(lock)
                     os.close(lock)
@@ -473,6 +487,15 @@ class Root(Struct, frozen=True):
     @property
     def _node(self) -> Path:
         return self.host / "node.json"
+
+    @property
+    def _spare(self) -> Path:
+        return self.host / "node.spare"
+
+
+def _write_record(path: Path, record: dict[str, Json]) -> None:
+    with map_os_errors(f"cannot write {str(path)!r}"):
+        write_json(path, record)
 
 
 def is_root(directory: Path) -> bool:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import json
 import logging
 import os
@@ -52,6 +53,7 @@ log = logging.getLogger(__name__)
 
 READ_BYTES = 1 << 20
 REQUEST_S_MAX = 10.0
+LISTEN_AGAIN_S = 5.0  # on a full disk
 FOLLOW_PAUSES_S = (0, *(2**each for each in range(12)))  # about an hour in all
 
 
@@ -82,7 +84,7 @@ class LocalApi:
         self._tasks = Tasks()
 
     async def start(self) -> None:
-        """Listens, replacing any stale socket. If no socket can be created, helpers ask other nodes."""
+        """Listens, replacing any stale socket. While no socket can be created, helpers ask other nodes."""
         try:
             await self._listen()
         except OSError as error:
@@ -90,6 +92,14 @@ class LocalApi:
                 "git's helpers cannot ask this node: no socket at %r: %s", str(self._path), error.strerror
             )
             await self.close()
+            if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+                self._tasks.start(self._listen_later())
+
+    async def _listen_later(self) -> None:
+        while self._server is None:
+            await asyncio.sleep(LISTEN_AGAIN_S)
+            with contextlib.suppress(OSError):
+                await self._listen()
 
     async def _listen(self) -> None:
         self._path.unlink(missing_ok=True)

@@ -37,7 +37,7 @@ from megalfs.git.repos.shared import check_present, place_to_clone, refs_under_p
 from megalfs.git.repos.wants import CheckedPipe
 from megalfs.net.p2p.stream import Stream
 from megalfs.node.threads import for_asker
-from megalfs.store.files import write_atomic
+from megalfs.store.files import write_atomic, write_if_changed
 from megalfs.store.repos import Repo, Repos
 from megalfs.store.root import Root
 
@@ -130,7 +130,7 @@ class GitServing:
     def _write_hooks(self) -> None:
         self._hooks.mkdir(mode=0o700, exist_ok=True)
         for name, script in (("pre-receive", _PRE_RECEIVE), ("post-receive", _POST_RECEIVE)):
-            write_atomic(self._hooks / name, script.encode(), mode=0o700)
+            write_if_changed(self._hooks / name, script.encode(), mode=0o700)
 
     async def handle(self, stream: Stream) -> None:
         """Answers one stream of the link."""
