@@ -171,6 +171,12 @@ def is_shard(path: str) -> bool:
     return _SHARD.match(path) is not None
 
 
+def series_of(path: str) -> str | None:
+    """The path of a shard without its number. All shards of one checkpoint share it. None for other files."""
+    found = _SHARD.match(path)
+    return None if found is None else f"{found[1]}-of-{found[2]}{path[found.end() :]}"
+
+
 def may_lack_data(files: Sequence[HfFile]) -> bool:
     """Whether a data set's list is provisional, unless names such as `-00002-of-00003` show that it is whole."""
     if not is_provisional(files):

@@ -11,7 +11,6 @@ import hashlib
 import logging
 import math
 import os
-import shutil
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from functools import partial
@@ -36,6 +35,7 @@ from megalfs.node.hf.joined import JoinedPull
 from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.hf.others import Others
 from megalfs.node.hf.passing import Passing
+from megalfs.node.hf.room import Room, Space
 from megalfs.node.hf.snapshots import show_new
 from megalfs.node.hf.spoiled import SpoiledFiles
 from megalfs.node.hf.stream import HubStream
@@ -121,6 +121,7 @@ class HubFiles:
         self._unsynced: set[Path] = set()  # the blobs of downloads
         self._tasks = Tasks()
         self._passing = Passing(node)
+        self._room = Room(cache)
         self._stop = StopSignal()
 
     async def held(self, wanted: WantedFile) -> OpenBlob | None:
@@ -433,7 +434,8 @@ class HubFiles:
         oid = wanted.oid
         if oid not in self._coming:
             request = await self._request(wanted, oid)
-            free = (await asyncio.to_thread(shutil.disk_usage, request.target.parent)).free
+            coming_bytes = sum(each.size for each in self._coming.values())
+            space = await asyncio.to_thread(self._room.measure, wanted, request.target.parent, coming_bytes)
             had_pull = oid in joinable_pulls(self._node)
             is_begun = had_pull and await asyncio.to_thread(has_partial, request.target, oid)
             # A kept model may have got the file since `held`.
@@ -441,7 +443,7 @@ class HubFiles:
             if oid not in self._coming:
                 # With a partial, a client may resume far ahead of the pull.
                 joins = (may_be_kept or self._node.swarms.turn(oid).locked()) and not is_begun
-                self._coming[oid] = self._download(wanted, request, free, joins=joins)
+                self._coming[oid] = self._download(wanted, request, space, joins=joins)
         download = self._coming[oid]
         download.readers += 1
         try:
@@ -451,13 +453,13 @@ class HubFiles:
             if not download.readers:
                 self._tasks.start(self._let_go(wanted, download))
 
-    def _download(self, wanted: WantedFile, request: PullRequest, free: int, *, joins: bool) -> _Download:
+    def _download(self, wanted: WantedFile, request: PullRequest, space: Space, *, joins: bool) -> _Download:
         """Starts a download, or joins the pull of a kept model."""
         has_turn, begin = asyncio.Event(), partial(self._begin, wanted, request)
         turn, pull = self._node.swarms.turn(wanted.oid), joinable_pulls(self._node).get(wanted.oid)
         joins = joins and not (pull is not None and pull.would_starve_reader)
         if pull is None or not joins:
-            self._check_room(wanted, free)
+            self._check_room(wanted, space)
         if joins:
             link, doubt = partial(self.link_into_cache, wanted), partial(self._spoiled.doubt, wanted.oid)
             reading: Coming = JoinedPull(self._node, wanted, has_turn, link=link, begin=begin, doubt=doubt)
@@ -480,9 +482,9 @@ class HubFiles:
             if not download.reading.has_failed:
                 await wait_at_most(FINISH_S, download.is_finished)
 
-    def _check_room(self, wanted: WantedFile, free: int) -> None:
+    def _check_room(self, wanted: WantedFile, space: Space) -> None:
         """Raises SpaceError if the node's copy would take the room that the client needs for its own."""
-        if free < 2 * (wanted.file.size + sum(each.size for each in self._coming.values())):
+        if not self._room.allows(wanted, space, {oid: each.size for oid, each in self._coming.items()}):
             with contextlib.suppress(TemporaryError):  # without the Hub, nothing could be passed through
                 wanted.hub.check_here()
                 raise SpaceError(

@@ -401,7 +401,9 @@ class HubGateway:
             return _refusal(404, f"no {path!r} in {repo.path}", error_headers)
         if file.is_xet_only:
             return await forward_file(request, hub)
-        wanted = WantedFile(hub, repo, commit, file, is_of_many=len(files) >= FILES_MIN)
+        wanted = WantedFile(
+            hub, repo, commit, file, is_of_many=len(files) >= FILES_MIN, listed=files.values()
+        )
         self._loaded.was_asked_for(hub, repo, commit.id)
         async with signs_of_life(request):
             await self._check_access(wanted)

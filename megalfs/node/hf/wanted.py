@@ -13,7 +13,7 @@ from megalfs.node.pull.in_memory import FILES_MIN
 from megalfs.node.pull.request import Located, PullRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
     from pathlib import Path
 
     from megalfs.config import Settings
@@ -34,6 +34,7 @@ class WantedFile(Struct, frozen=True):
     Attributes:
         is_listed: a list of files names it. Otherwise see `unlisted.py`.
         is_of_many: it belongs to a data set. If it is small, it comes from other nodes first, through memory.
+        listed: the files of its commit, if a client may ask for those next.
     """
 
     hub: Hub
@@ -42,6 +43,7 @@ class WantedFile(Struct, frozen=True):
     file: HfFile
     is_listed: bool = True
     is_of_many: bool = False
+    listed: Collection[HfFile] = ()
 
     @property
     def oid(self) -> Oid:

@@ -176,7 +176,9 @@ class XetReads:
         except OF_THE_DISK:
             is_closed = True
         commit = replace(found.commit, is_restricted=True) if is_closed else found.commit
-        wanted = WantedFile(found.hub, found.repo, commit, file, is_listed=found.is_listed)
+        wanted = WantedFile(
+            found.hub, found.repo, commit, file, is_listed=found.is_listed, listed=found.files.values()
+        )
         await self._admit(wanted)
         if self._files.is_spoiled(wanted.oid, since=found.at):
             raise web.HTTPConflict(text="a source sent wrong bytes of this file; download it again")
