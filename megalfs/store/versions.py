@@ -66,6 +66,7 @@ log = logging.getLogger(__name__)
 
 SAVED = ".saved"  # beside `VERSIONS`
 FREE_SHARE_MIN = 20  # a twentieth of a disk is left to its user
+SMALL_NEED_BYTES = 64 << 20  # may come from that reserve: a found model needs room for its small files only
 Inode: TypeAlias = tuple[int, int]
 
 
@@ -488,7 +489,7 @@ class Room(Struct, frozen=True):
     def check(self, need: Need) -> None:
         """Raises SpaceError if the files do not fit."""
         for size, left, what, hint in (
-            (need.disk, self.free, "free", "free some space, or set keep_dir to a larger disk"),
+            (need.disk, self.free, "free", "free some space, or move keep_dir; keep leaves 5 % unused"),
             (need.quota, self.quota, "left of keep_quota", "raise keep_quota, or keep fewer names"),
         ):
             if left is not None and size > left:
@@ -542,7 +543,8 @@ def _usage(versions: Iterable[Version]) -> dict[Inode, int]:
 def free_space(disk: Disk, *, quota: int | None) -> Room:
     """The available space, minus a reserve of a twentieth of the disk."""
     left = None if quota is None else max(0, quota - disk.ours)
-    return Room(max(0, disk.free - disk.total // FREE_SHARE_MIN), left)
+    small = min(disk.free // FREE_SHARE_MIN, SMALL_NEED_BYTES)
+    return Room(max(small, disk.free - disk.total // FREE_SHARE_MIN), left)
 
 
 def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> int:

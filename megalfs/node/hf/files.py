@@ -35,7 +35,7 @@ from megalfs.node.hf.joined import JoinedPull
 from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.hf.others import Others
 from megalfs.node.hf.passing import Passing
-from megalfs.node.hf.room import Room, Space
+from megalfs.node.hf.room import ClientRoom, Space
 from megalfs.node.hf.snapshots import show_new
 from megalfs.node.hf.spoiled import SpoiledFiles
 from megalfs.node.hf.stream import HubStream
@@ -121,7 +121,7 @@ class HubFiles:
         self._unsynced: set[Path] = set()  # the blobs of downloads
         self._tasks = Tasks()
         self._passing = Passing(node)
-        self._room = Room(cache)
+        self._room = ClientRoom(cache)
         self._stop = StopSignal()
 
     async def held(self, wanted: WantedFile) -> OpenBlob | None:

@@ -42,7 +42,7 @@ class Space(Struct, frozen=True):
     begun: int | None = 0
 
 
-class Room:
+class ClientRoom:
     """One for each node. Owned by the event loop, except for `measure`."""
 
     def __init__(self, cache: HfCache) -> None:

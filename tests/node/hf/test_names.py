@@ -216,13 +216,15 @@ def test_a_found_model_is_kept_without_room_for_a_copy(tmp_path: Path) -> None:
     try:
         with StandInHub().running() as hub, closing(Megalfs(tmp_path / "ann")) as machine:
             for name, cache in (("a", disk), ("b", disk), ("c", tmp_path)):
-                files = {"config.json": b"{}", "model.safetensors": name.encode() * 3_000_000}
+                files = {"README.md": name.encode(), "model.safetensors": name.encode() * 3_000_000}
                 fill_cache(cache / "hub", f"acme/{name}", hub.add(f"acme/{name}", files))
             settings = {"HUB_UPSTREAM": hub.url, "KEEP_DIR": disk / "models", "HUB_CACHES": tmp_path / "hub"}
             machine.environ |= {f"MEGALFS_{name}": str(value) for name, value in settings.items()}
             machine.environ["HF_HUB_CACHE"] = str(disk / "hub")
             machine.serve("node", "start", "--addr", "127.0.0.1:0")
-            machine.ok("keep", "hf://acme/a", "hf://acme/b")
+            machine.ok("keep", "hf://acme/a")
+            (disk / "other").write_bytes(bytes(shutil.disk_usage(disk).free - 300_000))  # 96 % is used
+            machine.ok("keep", "hf://acme/b")
             assert "no space: 3.0 MB needed" in machine.run("keep", "hf://acme/c").err
             assert hub.bytes_sent == 0
     finally:
