@@ -312,9 +312,10 @@ class _Handler(BaseHTTPRequestHandler):
         ):
             self._answer_api(*found.groups(), query=parse_qs(parts.query), body=body)
         elif found := re.match(
-            r"/(?:(datasets|spaces|kernels)/)?(gpt2|[^/]+/[^/]+)/resolve/([^/]+)/(.+)$", parts.path
+            r"/(?:(datasets|spaces|kernels)/)?(gpt2|[^/]+/[^/]+)/(resolve|raw)/([^/]+)/(.+)$", parts.path
         ):
-            self._resolve(found[1] or "models", found[2], unquote(found[3]), unquote(found[4]))
+            place = found[1] or "models", found[2], unquote(found[4]), unquote(found[5])
+            self._resolve(*place, is_raw=found[3] == "raw")
         elif found := re.match(
             r"/api/resolve-cache/(models/gpt2|[^/]+/[^/]+/[^/]+)/([0-9a-f]{40,64})/(.+)$", parts.path
         ):
@@ -421,7 +422,8 @@ class _Handler(BaseHTTPRequestHandler):
         more = {"Link": f'<{self.owner.url}{target}?recursive=true&cursor={last}>; rel="next"'}
         self._json(entries[first:last], more if last < len(entries) else {})
 
-    def _resolve(self, kind: str, name: str, revision: str, path: str) -> None:
+    def _resolve(self, kind: str, name: str, revision: str, path: str, *, is_raw: bool = False) -> None:
+        """`/raw/` gives git's blob. For a large file, that is a pointer as git-lfs specifies it."""
         repository = self._repository(kind, name, revision)
         if repository is None:
             return
@@ -432,6 +434,10 @@ class _Handler(BaseHTTPRequestHandler):
             return
         if (file := repository.files.get(path)) is None:
             self._fail(404, "EntryNotFound", "Entry not found", commit)
+            return
+        if is_raw:
+            pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{file.oid}\nsize {file.size}\n"
+            self._send(200, commit, pointer.encode() if file.is_large else file.content)
             return
         headers = {**commit, "X-Linked-Size": str(len(file.content)), "X-Linked-ETag": f'"{file.etag}"'}
         if file.is_large:

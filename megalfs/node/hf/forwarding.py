@@ -1,4 +1,4 @@
-"""Passes on the requests that a swarm cannot serve: logins, buckets, jobs and papers. The node stores nothing of them.
+"""Passes on the requests that a swarm does not serve: logins, buckets, jobs, papers and `/raw/`. It stores nothing.
 
 The files of buckets and Xet V2 repositories have no SHA-256, so clients fetch them from the Hub's storage themselves.
 """
@@ -111,5 +111,6 @@ def _response(request: web.Request, hub: Hub, reply: Reply, *, is_file: bool) ->
     if request.method == "HEAD" and (size := reply.header("Content-Length")):
         headers["content-length"] = size
     headers["cache-control"] = "no-store"
-    kind = "application/json" if "json" in reply.header("Content-Type") else "text/plain"
-    return web.Response(status=reply.status, body=reply.body or None, headers=headers, content_type=kind)
+    is_json = "json" in reply.header("Content-Type")
+    headers["content-type"] = "application/json" if is_json else "text/plain; charset=utf-8"
+    return web.Response(status=reply.status, body=reply.body or None, headers=headers)

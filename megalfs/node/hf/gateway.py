@@ -160,6 +160,10 @@ class HubGateway:
                 "/{repo:(?:(?:models|datasets|spaces|kernels)/)?[^/]+(?:/[^/]+)?}/resolve/{revision}/{path:(?s:.+)}",
                 self._for_clients(self._file),
             ),
+            web.get(
+                "/{repo:(?:(?:models|datasets|spaces|kernels)/)?[^/]+(?:/[^/]+)?}/raw/{revision}/{path:(?s:.+)}",
+                self._for_clients(self._forward),
+            ),
         ]
 
     async def start(self) -> None:
@@ -180,7 +184,8 @@ class HubGateway:
 
     def _is_client(self, request: web.Request) -> bool:
         """Whether this is a Hub request from an allowed address. Such a request carries the Hub's token, not ours."""
-        is_ours = route_of(request).startswith(_PATHS) or "/resolve/" in route_of(request)
+        route = route_of(request)
+        is_ours = route.startswith((*_PATHS, "/{repo}/raw/")) or "/resolve/" in route
         if not is_ours or not request.remote:
             return False
         address = ip_address(request.remote.removeprefix("::ffff:").partition("%")[0])

@@ -365,6 +365,22 @@ def test_many_shards_do_not_stall_the_node(tmp_path: Path, upstream: StandInHub)
     play(tmp_path, upstream, scene)
 
 
+def test_raw_files_are_passed_on_with_the_clients_token(tmp_path: Path, upstream: StandInHub) -> None:
+    files = {"raw/a/notes.txt": "Grüße".encode(), "model.safetensors": WEIGHTS}
+    upstream.add("acme/gated", files).is_gated = True
+
+    async def scene(node: PeerNode) -> None:
+        notes = await get(node, "/acme/gated/raw/main/raw/a/notes.txt", token=READER)
+        assert (notes.body.decode(), notes.headers["content-type"]) == ("Grüße", "text/plain; charset=utf-8")
+        assert (await get(node, "/acme/gated/resolve/main/raw/a/notes.txt", token=READER)).body == notes.body
+        pointer = await get(node, "/acme/gated/raw/main/model.safetensors", token=READER)
+        assert f"oid sha256:{oid_of(WEIGHTS)}" in pointer.body.decode()
+        assert (await get(node, "/acme/gated/raw/main/raw/a/notes.txt")).status == 401
+        assert (await get(node, "/acme/minilm/raw/main/missing.json")).status == 404
+
+    play(tmp_path, upstream, scene)
+
+
 def test_room_for_one_copy_is_left_to_the_client(
     tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
