@@ -46,7 +46,7 @@ from megalfs.node.pull.blob import joinable_pulls
 from megalfs.node.pull.reading import Coming, Reading
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
-from megalfs.store.claim import has_partial
+from megalfs.store.claim import has_partial, remove_overtaken
 from megalfs.store.files import real_path
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_users_blob
 from megalfs.store.hf_unsynced import sync_marked
@@ -253,6 +253,11 @@ class HubFiles:
                 log.log(
                     level, "cannot store %s, so it is passed to its client only: %s", wanted.file.path, why
                 )
+            if (
+                isinstance(error, SpaceError) and not wanted.is_hub_away
+            ):  # the client needs the partial's room
+                blob = self._cache.blob(wanted.repo, wanted.file)
+                await asyncio.to_thread(remove_overtaken, [(blob, wanted.oid)], self._node.store.root.owner())
             async with aclosing(self.passed(wanted, offset, stop, is_ahead=is_ahead)) as passed:
                 async for block in passed:
                     yield block

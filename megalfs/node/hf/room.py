@@ -32,7 +32,7 @@ class Space(Struct, frozen=True):
     """The cache's disk before a download.
 
     Attributes:
-        free: in bytes.
+        free: in bytes, including the partial that the download would resume.
         guesses: sets of missing files that the client may want, with their sizes.
         begun: the bytes that unfinished copies take already. None if the client writes them elsewhere.
     """
@@ -56,6 +56,8 @@ class ClientRoom:
         free, listed = shutil.disk_usage(blobs).free, wanted.listed
         if len(listed) > LISTED_MAX or free >= 2 * (coming_bytes + sum(file.size for file in listed)):
             return Space(free)
+        own = set(blobs.glob(f".{wanted.file.etag}.*{PART_SUFFIX}"))
+        free += sum(map(_taken, own))
         unfinished = list(blobs.glob("*.incomplete"))
         begun = {path.name.partition(".")[0] for path in unfinished}
         series, missing, likely = series_of(wanted.file.path), {}, {}
@@ -66,7 +68,7 @@ class ClientRoom:
                     likely[file.oid] = file.size
         if wanted.file.etag not in begun:
             return Space(free, (likely, missing), begun=None)
-        unfinished += blobs.glob(f".*{PART_SUFFIX}")
+        unfinished += set(blobs.glob(f".*{PART_SUFFIX}")) - own
         return Space(free, (likely,), begun=sum(map(_taken, unfinished)))
 
     def allows(self, wanted: WantedFile, space: Space, coming: Mapping[Oid, int]) -> bool:

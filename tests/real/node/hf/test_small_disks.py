@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+import socket
 import subprocess
 from contextlib import closing
 from random import Random
@@ -12,6 +13,8 @@ from hf_clients import hf_client
 from processes import Megalfs, ask, wait_until
 from real.node import test_keep_faults
 from stand_in_hub import StandInHub
+
+from megalfs.net.limiter import RateLimiter
 
 disk = test_keep_faults.disk  # 8 MiB
 
@@ -72,6 +75,31 @@ def test_one_file_of_a_repository_that_would_never_fit_is_stored(ann, hub, disk)
     hub.add("acme/model", weights("part-{:05}-of-00005.bin", 5, 2_000_000))
     node = download(ann, "part-00002-of-00005.bin", "--local-dir", disk / "out")
     assert "cannot store" not in node.err
+
+
+def interrupt_download(ann, hub, share):
+    """Leaves the node's partial of model.safetensors."""
+    hub.limiter = RateLimiter(4 << 20)
+    node = ann.serve("node", "start")
+    with socket.create_connection(tuple(node.address.split(":"))) as client:
+        client.sendall(b"GET /acme/model/resolve/main/model.safetensors HTTP/1.0\r\nHost: localhost\r\n\r\n")
+        client.recv(int(share * 4_000_000), socket.MSG_WAITALL)
+        node.kill()
+    hub.limiter, hub.bytes_sent = RateLimiter(None), 0
+
+
+def test_the_nodes_partial_does_not_count_against_its_download(ann, hub, disk):
+    hub.add("acme/model", weights("model.safetensors", 1, 4_000_000))
+    interrupt_download(ann, hub, 0.5)
+    assert "cannot store" not in download(ann, HF_HUB_CACHE=str(disk / "hub")).err
+    assert hub.bytes_sent < 3_000_000
+
+
+def test_the_nodes_partial_makes_way_for_the_client(ann, hub, disk):
+    hub.add("acme/model", weights("model.safetensors", 1, 4_000_000))
+    interrupt_download(ann, hub, 0.5)
+    (disk / "other").write_bytes(bytes(3_500_000))
+    assert "cannot store" in download(ann, HF_HUB_CACHE=str(disk / "hub")).err
 
 
 @pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGKILL])
