@@ -253,9 +253,8 @@ class HubFiles:
                 log.log(
                     level, "cannot store %s, so it is passed to its client only: %s", wanted.file.path, why
                 )
-            if (
-                isinstance(error, SpaceError) and not wanted.is_hub_away
-            ):  # the client needs the partial's room
+            if isinstance(error, SpaceError) and not wanted.is_hub_away:
+                # The client needs the room that the node's partial takes.
                 blob = self._cache.blob(wanted.repo, wanted.file)
                 await asyncio.to_thread(remove_overtaken, [(blob, wanted.oid)], self._node.store.root.owner())
             async with aclosing(self.passed(wanted, offset, stop, is_ahead=is_ahead)) as passed:

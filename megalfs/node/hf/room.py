@@ -34,12 +34,12 @@ class Space(Struct, frozen=True):
     Attributes:
         free: in bytes, including the partial that the download would resume.
         guesses: sets of missing files that the client may want, with their sizes.
-        begun: the bytes that unfinished copies take already. None if the client writes them elsewhere.
+        unfinished_bytes: the bytes that unfinished copies take already. None if the client writes them elsewhere.
     """
 
     free: int
     guesses: Sequence[Mapping[Oid, int]] = ()
-    begun: int | None = 0
+    unfinished_bytes: int | None = 0
 
 
 class ClientRoom:
@@ -59,28 +59,28 @@ class ClientRoom:
         own = set(blobs.glob(f".{wanted.file.etag}.*{PART_SUFFIX}"))
         free += sum(map(_taken, own))
         unfinished = list(blobs.glob("*.incomplete"))
-        begun = {path.name.partition(".")[0] for path in unfinished}
+        begun_etags = {path.name.partition(".")[0] for path in unfinished}
         series, missing, likely = series_of(wanted.file.path), {}, {}
         for file in listed:
             if file.oid is not None and self._cache.find(wanted.repo, wanted.commit.id, file) is None:
                 missing[file.oid] = file.size
-                if file.etag in begun or (series is not None and series_of(file.path) == series):
+                if file.etag in begun_etags or (series is not None and series_of(file.path) == series):
                     likely[file.oid] = file.size
-        if wanted.file.etag not in begun:
-            return Space(free, (likely, missing), begun=None)
+        if wanted.file.etag not in begun_etags:
+            return Space(free, (likely, missing), unfinished_bytes=None)
         unfinished += set(blobs.glob(f".*{PART_SUFFIX}")) - own
-        return Space(free, (likely,), begun=sum(map(_taken, unfinished)))
+        return Space(free, (likely,), unfinished_bytes=sum(map(_taken, unfinished)))
 
     def allows(self, wanted: WantedFile, space: Space, coming: Mapping[Oid, int]) -> bool:
         """Whether the node may store a file, beside the sizes of its running downloads."""
         size, commit = wanted.file.size, (wanted.repo, wanted.commit.id)
-        needed, room = 2 * (size + sum(coming.values())), space.free + (space.begun or 0)
-        if space.begun is None and room < self._needed.get(commit, 0):
+        needed, room = 2 * (size + sum(coming.values())), space.free + (space.unfinished_bytes or 0)
+        if space.unfinished_bytes is None and room < self._needed.get(commit, 0):
             return False
         for files in space.guesses:
             rest = sum(each for oid, each in files.items() if oid != wanted.oid and oid not in coming)
             if rest and rest + size <= room < rest + needed:
-                if space.begun is None:
+                if space.unfinished_bytes is None:
                     self._needed[commit] = rest + needed
                 return False
         return space.free >= needed
