@@ -15,6 +15,7 @@ TRANSFORMERS = "transformers"
 _PARTS = parts.HUB_CLIENTS | {
     TRANSFORMERS: parts.TRANSFORMERS,
     "0.20": parts.OLDEST_HUB_CLIENT,
+    "0.23": parts.FIRST_NOTES_CLIENT,
     "old xet": parts.OLD_XET_CLIENT,
     "hf_transfer": parts.HF_TRANSFER,
     "datasets": parts.DATASETS,

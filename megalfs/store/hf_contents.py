@@ -21,8 +21,9 @@ from megalfs.formats.ids import Oid
 from megalfs.store.files import real_path
 from megalfs.store.hf_cache import LOCAL_TREES, SMALL_BYTES_MAX, local_files, stored_files
 from megalfs.store.hf_directory import NOTES, pulled_files
-from megalfs.store.hf_found import CLIENT_NOTES, LISTS_NAME, is_folder, noted_etag, noted_files
+from megalfs.store.hf_found import LISTS_NAME, is_folder
 from megalfs.store.hf_links import repo_folder
+from megalfs.store.hf_notes import has_notes, noted_etag, noted_files
 from megalfs.store.stamp import ChangedError, open_regular
 from megalfs.store.verify import hash_fd
 
@@ -59,9 +60,7 @@ class ModelFile(Struct, frozen=True):
 
 def model_folder(path: Path) -> Path | None:
     """The repository's directory or the download directory that is, or contains, an absolute path."""
-    downloads = (
-        each for each in (path, *path.parents) if is_folder(each / CLIENT_NOTES) or is_folder(each / NOTES)
-    )
+    downloads = (each for each in (path, *path.parents) if has_notes(each) or is_folder(each / NOTES))
     return repo_folder(path / "blobs") or next(downloads, None)
 
 

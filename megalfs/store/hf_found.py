@@ -32,6 +32,7 @@ from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import exists, real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
+from megalfs.store.hf_notes import has_notes, note_folders, noted_files, notes_of
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import can_link
 from megalfs.store.mounts import hangs, is_gone, thread_time, wait_for, waiting, watched
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-METADATA_BYTES_MAX = 4096
 SEARCH_DEPTH_MAX = 4  # levels below a place; `ORG/NAME` is two
 SEARCH_ENTRIES_MAX = 10_000  # for one place
 DIRECTORY_ENTRIES_MAX = 1000  # a larger directory holds data, and would use up the search
@@ -53,7 +53,6 @@ RESCAN_BYTES_MIN = 1 << 20  # a smaller file is cheaper to download than to sear
 RESCAN_REST = 20  # the pause before such a search, as a multiple of the last scan's CPU time
 REREAD_S_MIN = 10.0  # the pause after a failed read, or RESCAN_REST times its duration
 KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
-CLIENT_NOTES = Path(".cache/huggingface/download")  # in a directory that `hf download --local-dir` filled
 LISTS_NAME = "hub-lists"  # in the root; see `note_list`
 SHARED_MARKER = ".huggingface-shared-blobs"  # see huggingface_hub/utils/_shared_blobs.py
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
@@ -592,7 +591,7 @@ def _downloads_below(place: Path, directories: Iterable[Path]) -> Iterator[Path]
         directory, depth = waiting.popleft()
         if directory.name.startswith(".") or _FOLDER.match(directory.name):
             continue
-        if depth > 1 and is_folder(directory / CLIENT_NOTES):
+        if depth > 1 and has_notes(directory):
             yield directory
         if depth == SEARCH_DEPTH_MAX:
             continue
@@ -622,7 +621,7 @@ def _download_folders(folder: Path) -> list[Path]:
     """The directories of a model that a client's download changes."""
     if _FOLDER.match(folder.name):
         return [folder / "blobs"]
-    return [folder, *(Path(each) for each, _, _ in os.walk(folder / CLIENT_NOTES))]
+    return [folder, *note_folders(folder)]
 
 
 def _times_of(paths: Iterable[Path]) -> dict[Path, int | None]:
@@ -665,21 +664,6 @@ def _copied(directory: Path, small: dict[str, list[Path]] | None) -> Iterator[tu
             yield Oid.parse(etag), FoundFile(path, directory)
         if small is not None:  # a git id may have 64 digits too
             small.setdefault(etag, []).append(path)
-
-
-def noted_files(directory: Path) -> Iterator[tuple[str, Path]]:
-    """The ETag and path of each file of a `--local-dir` download. Clients record its commit, ETag and date."""
-    notes = directory / CLIENT_NOTES
-    for folder, _, names in os.walk(notes):
-        for name in names:
-            if name.endswith(".metadata") and (etag := _etag_in(path := Path(folder, name))) is not None:
-                yield etag, directory / path.relative_to(notes).as_posix().removesuffix(".metadata")
-
-
-def _etag_in(note: Path) -> str | None:
-    with suppress(OSError, UnicodeDecodeError, IndexError), note.open(encoding="utf-8") as file:
-        return file.read(METADATA_BYTES_MAX).splitlines()[1].strip()
-    return None
 
 
 def _directories(place: Path) -> list[Path]:
@@ -779,27 +763,10 @@ def is_users_blob(store: Store, file: HfFile, place: Path) -> bool:
     return known is not None and known[0] != file.oid and os.path.lexists(place)
 
 
-def is_local_download(directory: Path, path: str) -> bool:
-    """Whether `hf download --local-dir` has written this file of a directory."""
-    return os.path.lexists(directory / CLIENT_NOTES / f"{path}.metadata")
-
-
 def is_of_client(path: Path) -> bool:
     """Whether a file is in a cache, or has the note of a `--local-dir` download."""
     real = real_path(path)
-    return _SNAPSHOT.search(str(real)) is not None or is_in_cache(real) or any(_notes_of(str(real)))
-
-
-def noted_etag(path: Path) -> str | None:
-    """The ETag of the last `--local-dir` download to a path."""
-    return next((_etag_in(Path(note)) for note in _notes_of(str(path))), None)
-
-
-def _notes_of(path: str) -> Iterator[str]:
-    """Avoids pathlib, since this runs for each of many files."""
-    starts = (at for at, letter in enumerate(path) if letter == "/")
-    notes = (f"{path[:at]}/{CLIENT_NOTES}{path[at:]}.metadata" for at in starts)
-    return (note for note in notes if os.access(note, os.F_OK))
+    return _SNAPSHOT.search(str(real)) is not None or is_in_cache(real) or any(notes_of(str(real)))
 
 
 def check_ours(root: Root, paths: Iterable[Path]) -> None:

@@ -22,13 +22,14 @@ from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.files import exists, map_os_errors
+from megalfs.store.hf_notes import has_notes
 from megalfs.store.ignore import exclude_rules, is_ignored
 from megalfs.store.ingest import Published, publish
 from megalfs.store.moves import follow_move
 from megalfs.store.nfs import refreshed
 from megalfs.store.path_marks import clear_unpublished, note_found, spellings, unpublished_paths
 from megalfs.store.root import is_root
-from megalfs.store.scan import EXCLUDED, HUB_NOTES, Scan, scan
+from megalfs.store.scan import EXCLUDED, Scan, scan
 from megalfs.store.stamp import ChangedError, Stamp
 from megalfs.store.writers import StillWrittenError, check_not_written
 
@@ -180,9 +181,11 @@ def publish_path(
 def _note_cached(store: Store, path: Path, found: Scan | None) -> None:
     """Notes new files of the Hub's clients as found. Once they are in the index, they would count as ours."""
     top = os.path.realpath(path)
-    notes = [top[:at] + HUB_NOTES for at, letter in enumerate(top) if letter == "/"]
-    notes += [] if found is None else found.hub_notes
-    if "s--" in top or "/blobs/" in top or any(os.access(f"{each}/download", os.F_OK) for each in notes):
+    is_download = any(has_notes(top[:at]) for at, letter in enumerate(top) if letter == "/")
+    holds_download = found is not None and any(
+        os.access(f"{each}/download", os.F_OK) for each in found.hub_notes
+    )
+    if "s--" in top or "/blobs/" in top or is_download or holds_download:
         files = [top] if found is None else [f"{top}/{file.name}" for file in found.files]
     else:
         links = () if found is None else (f"{top}/{file.name}" for file in found.files if file.is_link)

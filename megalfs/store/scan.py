@@ -19,6 +19,7 @@ from megalfs.core.pathrules import escape_for_terminal, path_fault, paths_faults
 from megalfs.errors import PolicyError, UsageError
 from megalfs.store.claim import is_temporary
 from megalfs.store.files import kind_of, map_os_errors
+from megalfs.store.hf_notes import is_client_folder
 from megalfs.store.ignore import IGNORE_NAME, IgnoreRule, exclude_rules, is_ignored, near_misses, read_rules
 from megalfs.store.nfs import refreshed
 from megalfs.store.root import is_root
@@ -27,7 +28,6 @@ from megalfs.store.stamp import Stamp
 DEPTH_MAX = 64
 FAULTS_SHOWN_MAX = 20
 EXCLUDED = "excluded"
-HUB_NOTES = "/.cache/huggingface"
 _LEADS_NOWHERE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE})
 
 
@@ -56,7 +56,7 @@ class Scan(Struct, frozen=True):
     left_out: dict[str, str] = field(default_factory=dict)
     # Maps the warning of each mistyped rule to a file name that the rule misses.
     missed: dict[str, str] = field(default_factory=dict)
-    hub_notes: list[str] = field(default_factory=list)  # the paths of skipped `HUB_NOTES`
+    hub_notes: list[str] = field(default_factory=list)  # the skipped folders of the Hub's clients
 
     def warnings(self) -> list[str]:
         """One line for each rule that does not leave out what it was meant for."""
@@ -129,7 +129,7 @@ class _Scanner(Struct):
             name, is_directory = prefix + last, entry.is_dir(follow_symlinks=False)
             if last == ".git" or is_temporary(last):
                 continue
-            if f"/{name}".endswith(HUB_NOTES):
+            if is_client_folder(self.top, name):
                 self.result.hub_notes.append(entry.path)
             elif rules and is_ignored(rules, name, is_directory=is_directory):
                 self.result.left_out[name + "/" * is_directory] = EXCLUDED

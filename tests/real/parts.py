@@ -95,6 +95,7 @@ HUB_CLIENTS = {
     "2.x without xet": pip("hf", "huggingface_hub>=2"),
 }
 OLDEST_HUB_CLIENT = pip("huggingface-cli", "huggingface_hub==0.20.3")
+FIRST_NOTES_CLIENT = pip("huggingface-cli", "huggingface_hub==0.23.5")  # `--local-dir` writes `.huggingface`
 OLD_XET_CLIENT = pip("huggingface-cli", "huggingface_hub==0.34.4", "hf_xet==1.1.7")
 HF_TRANSFER = pip("huggingface-cli", "huggingface_hub==0.36.2", "hf_transfer")
 DATASETS = pip("hf", "datasets>=5")

@@ -140,7 +140,7 @@ def test_a_kept_model_survives_the_cache(tmp_path: Path, upstream: StandInHub) -
         machine.close()
 
 
-@pytest.mark.parametrize("version", ["2.x", "0.36"])
+@pytest.mark.parametrize("version", ["2.x", "0.36", "0.23"])
 def test_a_local_dir_is_kept_without_a_download(tmp_path: Path, upstream: StandInHub, version: str) -> None:
     home, copied = tmp_path / "ann", tmp_path / "disk" / "minilm"
     hf_client(home, upstream.url, version).ok(
@@ -160,9 +160,42 @@ def test_a_local_dir_is_kept_without_a_download(tmp_path: Path, upstream: StandI
     assert state_of(copied) == state
 
 
+@pytest.mark.parametrize("versions", [("0.23", "2.x"), ("2.x", "0.23")])
+def test_the_later_of_two_notes_counts(
+    tmp_path: Path, upstream: StandInHub, versions: tuple[str, str]
+) -> None:
+    for version, weights in zip(versions, (WEIGHTS, WEIGHTS[::-1]), strict=True):
+        upstream.add("acme/minilm", FILES | {"model.safetensors": weights})
+        client = hf_client(tmp_path / "ann", upstream.url, version)
+        client.ok("hf", "download", "acme/minilm", "--local-dir", "out", HF_HUB_DISABLE_XET="1")
+    assert len(list(client.home.glob("out/**/model.safetensors.metadata"))) == 2
+    sent = upstream.bytes_sent
+    settings = {"HF_ENDPOINT": upstream.url, "MEGALFS_HUB_CACHES": str(client.home / "out")}
+    with closing(Megalfs(client.home, environ=settings)) as ann:
+        assert len(ann.ok("verify", "out", "--json").records) == len(FILES)
+        assert "damaged" not in ann.ok("pull", "hf://acme/minilm").err
+    assert upstream.bytes_sent - sent < 1000
+
+
+@pytest.mark.parametrize("version", ["2.x", "0.23"])
+def test_a_published_local_dir_lacks_the_notes(tmp_path: Path, upstream: StandInHub, version: str) -> None:
+    client = hf_client(tmp_path / "ann", upstream.url, version)
+    client.ok("hf", "download", "acme/minilm", "--local-dir", "out", HF_HUB_DISABLE_XET="1")
+    (own := client.home / "out/docs/.huggingface/README.md").parent.mkdir(parents=True)
+    own.write_text("a project's own file")
+    with closing(Megalfs(client.home)) as ann:
+        ann.ok("pull", str(ann.ok("publish", "out", "--json").records[0]["oid"]), "-o", "copy")
+        assert ann.run("rm", "out/model.safetensors").code == 10
+    copied = {path.name for path in (client.home / "copy").rglob("*") if path.is_file()}
+    assert copied == {*FILES, own.name}
+
+
 @pytest.mark.parametrize(
     ("version", "target"),
-    [*((each, "hf://acme/minilm") for each in ("2.x", "0.36", "0.20")), ("2.x", "out"), ("0.36", "out")],
+    [
+        *((each, "hf://acme/minilm") for each in ("2.x", "0.36", "0.20")),
+        *((each, "out") for each in ("2.x", "0.36", "0.23")),
+    ],
 )
 def test_verify_checks_what_clients_wrote(
     tmp_path: Path, upstream: StandInHub, version: str, target: str
