@@ -18,7 +18,7 @@ from megalfs.node.pull.targets import current_blob, find_blob
 from megalfs.store.files import one_spelling, real_path
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.hf_contents import ModelFile, files_of, model_folder
-from megalfs.store.hf_found import candidate_folders, is_folder, models_in, repo_of
+from megalfs.store.hf_search import candidate_folders, is_folder, models_in, repo_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -92,7 +92,7 @@ def _info(context: Context) -> int:
 
 def _model_facts(found: list[Selection], *, is_json: bool) -> dict[str, object]:
     """A file that several commits share counts once."""
-    from megalfs.store.hf_found import hub_name
+    from megalfs.store.hf_search import hub_name
 
     every = [file for each in found for file in each.files]
     files = {file.real: file for file in every}.values()

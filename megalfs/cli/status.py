@@ -102,7 +102,7 @@ def _state(context: Context) -> Fields:
 
 def _models(context: Context) -> list[str]:
     """The names of the models in this user's caches."""
-    from megalfs.store.hf_found import models_in
+    from megalfs.store.hf_search import models_in
 
     with suppress(ConfigError):  # `status` also works with faulty settings
         return [model.name for model in models_in(context.hub_caches())]
@@ -193,7 +193,7 @@ def _shown_name(path: str) -> str:
     """A file's name. A blob of the Hub's cache has only a hash as its name, so it is named after its model."""
     *folders, name = path.split("/")
     if len(folders) > 1 and folders[-1] == "blobs":
-        from megalfs.store.hf_found import repo_of
+        from megalfs.store.hf_search import repo_of
 
         if (repo := repo_of(folders[-2])) is not None:
             return f"hf://{repo.path} ({name[:12]})"

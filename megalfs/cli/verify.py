@@ -19,8 +19,9 @@ from megalfs.errors import IntegrityError, NotFoundError
 from megalfs.store.files import ABSENT, mapped_error, real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache
 from megalfs.store.hf_contents import ModelFile, actual_etag, files_of, model_folder, record_damage
-from megalfs.store.hf_found import candidate_folders, how_to_remove, hub_name
+from megalfs.store.hf_found import how_to_remove
 from megalfs.store.hf_notes import is_local_download
+from megalfs.store.hf_search import candidate_folders, hub_name
 from megalfs.store.holdings import tree_of, without_evicted
 from megalfs.store.mounts import waiting
 from megalfs.store.moves import trees_around

@@ -21,9 +21,10 @@ from megalfs.formats.ids import Oid
 from megalfs.store.files import real_path
 from megalfs.store.hf_cache import LOCAL_TREES, SMALL_BYTES_MAX, local_files, stored_files
 from megalfs.store.hf_directory import NOTES, pulled_files
-from megalfs.store.hf_found import LISTS_NAME, is_folder
+from megalfs.store.hf_found import LISTS_NAME
 from megalfs.store.hf_links import repo_folder
 from megalfs.store.hf_notes import has_notes, noted_etag, noted_files
+from megalfs.store.hf_search import is_folder
 from megalfs.store.stamp import ChangedError, open_regular
 from megalfs.store.verify import hash_fd
 

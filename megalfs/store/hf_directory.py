@@ -22,8 +22,8 @@ from megalfs.core.pathrules import parents_of
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import remove_overtaken
-from megalfs.store.hf_found import is_folder
 from megalfs.store.hf_notes import is_local_download
+from megalfs.store.hf_search import is_folder
 from megalfs.store.link_file import is_own_link
 from megalfs.store.target import Directory, check_target
 

@@ -16,23 +16,35 @@ import os
 import re
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, nullcontext, suppress
-from functools import lru_cache, partial
-from itertools import chain, filterfalse, islice
+from functools import partial
+from itertools import chain, filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import CachedCommit, HfFile, HfRepo, best_of, is_sha1, merged
-from megalfs.errors import MegalfsError, PolicyError, UsageError
+from megalfs.core.hf import CachedCommit, HfFile, HfRepo, best_of, merged
+from megalfs.errors import MegalfsError, PolicyError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import exists, real_path
-from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
-from megalfs.store.hf_notes import has_notes, note_folders, noted_files, notes_of
+from megalfs.store.hf_cache import HfCache, small_unlinked_in
+from megalfs.store.hf_notes import notes_of
+from megalfs.store.hf_search import (
+    REPO_FOLDER,
+    SHARED_MARKER,
+    FoundFile,
+    Model,
+    candidate_folders,
+    directories_in,
+    download_folders,
+    is_folder,
+    large_files,
+    models_in,
+    repo_of,
+    times_of,
+)
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import can_link
 from megalfs.store.mounts import hangs, is_gone, thread_time, wait_for, waiting, watched
@@ -46,36 +58,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SEARCH_DEPTH_MAX = 4  # levels below a place; `ORG/NAME` is two
-SEARCH_ENTRIES_MAX = 10_000  # for one place
-DIRECTORY_ENTRIES_MAX = 1000  # a larger directory holds data, and would use up the search
 RESCAN_BYTES_MIN = 1 << 20  # a smaller file is cheaper to download than to search for
 RESCAN_REST = 20  # the pause before such a search, as a multiple of the last scan's CPU time
 REREAD_S_MIN = 10.0  # the pause after a failed read, or RESCAN_REST times its duration
 KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
 LISTS_NAME = "hub-lists"  # in the root; see `note_list`
-SHARED_MARKER = ".huggingface-shared-blobs"  # see huggingface_hub/utils/_shared_blobs.py
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
-_FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
 _SNAPSHOT = re.compile(r"/(models|datasets|spaces|kernels)--[^/]+/snapshots/")
 _restricting = threading.RLock()  # SQLite has no queue: threads that write at once would sleep and try again
-
-
-class FoundFile(Struct, frozen=True):
-    """A large file, and the directory of its model."""
-
-    path: Path
-    model: Path
-
-
-class Model(Struct, frozen=True):
-    """One repository in a cache, or one directory that `hf download --local-dir` filled."""
-
-    name: str  # `hf://org/name`, or the directory's path below its place
-    path: Path
-    size: int  # the total of its large files, or of its small files if it has no large one, in bytes
-    files: Mapping[Oid, Path]
-    at_s: int  # the time of its newest file, in seconds since 1970
 
 
 class _Scan(NamedTuple):
@@ -84,30 +74,6 @@ class _Scan(NamedTuple):
     small: dict[str, list[Path]]
     model_ids: set[Oid]
     times: dict[Path, int | None]
-
-
-def models_in(places: Iterable[Path]) -> list[Model]:
-    """The models in these directories, the oldest first."""
-    models = []
-    for path, name in candidate_folders(places).items():
-        files = {oid: file.path for oid, file in _large_files(path)}
-        # Without symlinks and without a list, only the Hub knows a file's SHA-256.
-        unnamed = [
-            each.path for each in unlinked_in(path) if each.listed is None and each.size > SMALL_BYTES_MAX
-        ]
-        if stats := _stats([*files.values(), *unnamed]) or _stats(_small_files(path)):
-            size, at_s = sum(each.st_size for each in stats), max(int(each.st_mtime) for each in stats)
-            models.append(Model(hub_name(path) or name, path, size, files, at_s))
-    return sorted(models, key=lambda model: model.at_s)
-
-
-def _stats(paths: Iterable[Path]) -> list[os.stat_result]:
-    found = []
-    for path in paths:
-        with suppress(OSError):
-            if not hangs(path):
-                found.append(path.stat())
-    return found
 
 
 def cached_id(folder: str) -> Oid:
@@ -170,12 +136,12 @@ class FoundModels:
             oid: each for oid, each in located.items() if hangs(each.path) or os.access(each.path, os.R_OK)
         }
         files = {oid: [each] for oid, each in located.items()}
-        times = _times_of(cache.directory for cache in self._caches)
+        times = times_of(cache.directory for cache in self._caches)
         candidates = candidate_folders(self._places)
-        times = _times_of(chain.from_iterable(map(_download_folders, candidates))) | times
+        times = times_of(chain.from_iterable(map(download_folders, candidates))) | times
         small: dict[str, list[Path]] = {}
         for folder in candidates:
-            for oid, found in _large_files(folder, self._lists, small):
+            for oid, found in large_files(folder, self._lists, small):
                 files.setdefault(oid, []).append(found)
         # Tokenizers and the code of models have repositories without large files.
         folders = {each for each in candidates if is_folder(each / "snapshots")}
@@ -223,7 +189,7 @@ class FoundModels:
         with self._rescanning:
             if time.monotonic() >= max(self._rescan_at, self._refresh_at):
                 began, times = thread_time(), self._watched
-                if watched(partial(_times_of, times)) != times:
+                if watched(partial(times_of, times)) != times:
                     self.scan()
                 else:
                     self._refresh_at = time.monotonic() + RESCAN_REST * (thread_time() - began)
@@ -317,7 +283,10 @@ class FoundModels:
     def own_folders(self) -> list[Path]:
         """The repositories' directories in the cache that downloads go to."""
         return [
-            each for place in self._places[:1] for each in _directories(place) if _FOLDER.match(each.name)
+            each
+            for place in self._places[:1]
+            for each in directories_in(place)
+            if REPO_FOLDER.match(each.name)
         ]
 
     def sweep(self) -> None:
@@ -568,143 +537,7 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
         )
 
 
-# --- scanning -------------------------------------------------------------------------------------------------------
-
-
-def candidate_folders(places: Iterable[Path]) -> dict[Path, str]:
-    """The directories that may hold one model each, with their names."""
-    found: dict[Path, str] = {}
-    for place in filterfalse(hangs, places):
-        near = _directories(place)
-        for folder in (place, *near, *_directories(place / "hub")):
-            found.setdefault(folder, folder.name)
-        for folder in _downloads_below(place, near):
-            found.setdefault(folder, folder.relative_to(place).as_posix())
-    return found
-
-
-def _downloads_below(place: Path, directories: Iterable[Path]) -> Iterator[Path]:
-    """The `--local-dir` downloads below the directories of a place, nearest first. The search is bounded."""
-    waiting, left = deque((each, 1) for each in directories), SEARCH_ENTRIES_MAX
-    seen = {(each.st_dev, each.st_ino) for each in _stats([place])}
-    while waiting:
-        directory, depth = waiting.popleft()
-        if directory.name.startswith(".") or _FOLDER.match(directory.name):
-            continue
-        if depth > 1 and has_notes(directory):
-            yield directory
-        if depth == SEARCH_DEPTH_MAX:
-            continue
-        if left <= 0:
-            _warn_of_size(place)
-            continue
-        left -= 1
-        with suppress(OSError):
-            found = directory.stat()
-            if (found.st_dev, found.st_ino) in seen or os.path.lexists(directory / SHARED_MARKER):
-                continue
-            seen.add((found.st_dev, found.st_ino))  # a symlink may lead here again
-            with os.scandir(directory) as listed:
-                entries = list(islice(listed, DIRECTORY_ENTRIES_MAX + 1))
-            left -= len(entries)
-            if len(entries) <= DIRECTORY_ENTRIES_MAX:
-                waiting.extend((each, depth + 1) for each in _directories_among(entries))
-
-
-@lru_cache
-def _warn_of_size(place: Path) -> None:
-    """Warns once, although a node scans again and again."""
-    log.warning("%s is too large to search for all models; name their directories in hub_caches", place)
-
-
-def _download_folders(folder: Path) -> list[Path]:
-    """The directories of a model that a client's download changes."""
-    if _FOLDER.match(folder.name):
-        return [folder / "blobs"]
-    return [folder, *note_folders(folder)]
-
-
-def _times_of(paths: Iterable[Path]) -> dict[Path, int | None]:
-    """The time of each path's last change; None if it is missing."""
-    return {path: next((each.st_ctime_ns for each in _stats([path])), None) for path in paths}
-
-
-def _large_files(
-    folder: Path, lists: HfCache | None = None, small: dict[str, list[Path]] | None = None
-) -> Iterator[tuple[Oid, FoundFile]]:
-    return _blobs(folder, lists) if _FOLDER.match(folder.name) else _copied(folder, small)
-
-
-def _small_files(folder: Path) -> Iterator[Path]:
-    """The files of a model that has no large one, such as a tokenizer. The ETag of a small file is its git id."""
-    if _FOLDER.match(folder.name):
-        with suppress(OSError):
-            yield from (path for path in (folder / "blobs").iterdir() if is_sha1(path.name))
-        yield from (each.path for each in unlinked_in(folder))
-    else:
-        yield from (path for _, path in noted_files(folder))
-
-
-def _blobs(folder: Path, lists: HfCache | None) -> Iterator[tuple[Oid, FoundFile]]:
-    """The large files of a repository in a cache. Without symlinks, clients move each blob into its snapshot."""
-    with suppress(OSError), os.scandir(folder / "blobs") as entries:
-        for entry in entries:
-            if _SHA256.match(entry.name):
-                yield Oid.parse(entry.name), FoundFile(Path(entry.path), folder)
-    for each in unlinked_in(folder, lists):
-        oid = each.listed.oid if each.listed is not None and each.listed.size == each.size else None
-        if oid is not None and not os.path.lexists(folder / "blobs" / str(oid)):
-            yield oid, FoundFile(each.path, folder)
-
-
-def _copied(directory: Path, small: dict[str, list[Path]] | None) -> Iterator[tuple[Oid, FoundFile]]:
-    """The large files of a `--local-dir` download. Adds the others to `small`, so that each note is read once."""
-    for etag, path in noted_files(directory):
-        if _SHA256.match(etag):
-            yield Oid.parse(etag), FoundFile(path, directory)
-        if small is not None:  # a git id may have 64 digits too
-            small.setdefault(etag, []).append(path)
-
-
-def _directories(place: Path) -> list[Path]:
-    if hangs(place):
-        return []
-    try:
-        with os.scandir(place) as entries:
-            return _directories_among(entries)
-    except OSError:
-        return []
-
-
-def _directories_among(entries: Iterable[os.DirEntry[str]]) -> list[Path]:
-    """Skips those that hang. Only symlinks cost a `stat`."""
-    found = []
-    for entry in entries:
-        with suppress(OSError):
-            if entry.is_symlink() or entry.is_dir():
-                deepest = f"{entry.path}/blobs" if _FOLDER.match(entry.name) else entry.path
-                if not hangs(deepest) and entry.is_dir():
-                    found.append(Path(entry))
-    return sorted(found)
-
-
-def is_folder(path: Path) -> bool:
-    """Whether a path leads to a directory that this user can reach."""
-    return os.path.isdir(path)  # noqa: PTH112 - `Path.is_dir` raises without permission
-
-
-def repo_of(folder: str) -> HfRepo | None:
-    """The repository that has this directory in a cache."""
-    if (found := _FOLDER.match(folder)) is not None:
-        with suppress(UsageError):
-            return HfRepo.parse(f"{found[1]}/{found[2].replace('--', '/')}")
-    return None
-
-
-def hub_name(folder: Path) -> str | None:
-    """`hf://org/name` for a repository's directory. A download directory does not record its model."""
-    repo = repo_of(folder.name)
-    return None if repo is None else f"hf://{repo.path}"
+# --- kept links -----------------------------------------------------------------------------------------------------
 
 
 def left_in(place: Path) -> Iterator[Path]:
@@ -716,8 +549,8 @@ def left_in(place: Path) -> Iterator[Path]:
 
 def _kept_in(place: Path) -> Iterator[tuple[Path, Path]]:
     """The links of `node/hf/kept_copy.py`, each with the path of its blob."""
-    for folder in _directories(place):
-        if _FOLDER.match(folder.name):
+    for folder in directories_in(place):
+        if REPO_FOLDER.match(folder.name):
             with suppress(OSError):
                 for path in folder.glob(f"blobs/.{'[0-9a-f]' * 64}*{KEPT_SUFFIX}"):
                     yield path, path.with_name(path.name[1:65])
@@ -739,7 +572,7 @@ def is_in_cache(path: Path) -> bool:
     """Whether a file is a blob in a cache. Clients replace such files, and never write into them."""
     folder = path.parent
     if folder.name == "blobs":
-        return _FOLDER.match(folder.parent.name) is not None
+        return REPO_FOLDER.match(folder.parent.name) is not None
     return folder.parent.name == "blobs" and (folder.parent / SHARED_MARKER).exists()
 
 
@@ -781,7 +614,7 @@ def check_ours(root: Root, paths: Iterable[Path]) -> None:
 
 def how_to_remove(path: Path) -> str:
     """A hint that names the command which removes a found file."""
-    folder = next((each.name for each in (path, *path.parents) if _FOLDER.match(each.name)), "")
+    folder = next((each.name for each in (path, *path.parents) if REPO_FOLDER.match(each.name)), "")
     if (repo := repo_of(folder)) is None:
         return "hf cache rm removes models" if is_in_cache(path) else "rm removes it"
     return f"hf cache rm {repo.kind.removesuffix('s')}/{repo.name} removes it"

@@ -20,7 +20,7 @@ from megalfs.errors import MegalfsError
 from megalfs.store.files import exists, optional_file, write_atomic
 from megalfs.store.hf_cache import LOCAL_TREES
 from megalfs.store.hf_directory import NOTES
-from megalfs.store.hf_found import is_folder
+from megalfs.store.hf_search import is_folder
 from megalfs.store.mounts import is_gone
 
 _LISTS = "hub-directories"

@@ -16,8 +16,9 @@ from megalfs.store.batches import batches
 from megalfs.store.files import map_os_errors, one_spelling, real_path
 from megalfs.store.gc import GcReport, HalfDone, half_done
 from megalfs.store.hf_directory import HfDirectory, noted_directories
-from megalfs.store.hf_found import check_ours, how_to_remove, is_folder, repo_of
+from megalfs.store.hf_found import check_ours, how_to_remove
 from megalfs.store.hf_links import is_cached, links_to, repo_folder
+from megalfs.store.hf_search import is_folder, repo_of
 from megalfs.store.holdings import is_published_here
 from megalfs.store.mounts import real_unless_hanging
 from megalfs.store.moves import moved_files, trees_around, trees_at

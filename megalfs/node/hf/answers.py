@@ -53,7 +53,7 @@ from megalfs.net.http import NoConnectionError, Reply, shown_url
 from megalfs.node.hf.others import UNCONFIRMED, Others
 from megalfs.node.hf.outage import HANG_S, PROBE_TIMEOUT_S, Outage
 from megalfs.store.files import write_atomic
-from megalfs.store.hf_found import repo_of
+from megalfs.store.hf_search import repo_of
 
 FRESH_S = 60.0
 FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may

@@ -38,7 +38,8 @@ from megalfs.node.asking import ask_all
 from megalfs.node.calls import OwnNodeError
 from megalfs.node.threads import for_asker
 from megalfs.store.files import exists, write_atomic
-from megalfs.store.hf_found import FoundModels, cached_id, repo_of
+from megalfs.store.hf_found import FoundModels, cached_id
+from megalfs.store.hf_search import repo_of
 from megalfs.store.key_log import key_log
 from megalfs.store.stamp import Stamp, settle
 

@@ -31,7 +31,8 @@ from megalfs.node.pull.request import PullOptions
 from megalfs.store.blobs import Store
 from megalfs.store.gc import collect
 from megalfs.store.hf_cache import HfCache
-from megalfs.store.hf_found import FoundModels, cached_id, models_in
+from megalfs.store.hf_found import FoundModels, cached_id
+from megalfs.store.hf_search import models_in
 from megalfs.store.ingest import publish_bytes
 from megalfs.store.root import Root
 
@@ -248,8 +249,8 @@ def test_local_dirs_are_found_four_levels_down(tmp_path: Path) -> None:
 def test_the_search_for_local_dirs_is_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("megalfs.store.hf_found.DIRECTORY_ENTRIES_MAX", 5)
-    monkeypatch.setattr("megalfs.store.hf_found.SEARCH_ENTRIES_MAX", 30)
+    monkeypatch.setattr("megalfs.store.hf_search.DIRECTORY_ENTRIES_MAX", 5)
+    monkeypatch.setattr("megalfs.store.hf_search.SEARCH_ENTRIES_MAX", 30)
     repository = StandInHub().add("acme/minilm", FILES)
     for name in ("images/minilm", "org/minilm", "zoo"):
         fill_directory(tmp_path / name, repository)
@@ -459,7 +460,7 @@ def test_a_part_of_a_model_does_not_hide_the_rest(
 def test_every_cached_repository_is_found_through_a_tracker(
     tmp_path: Path, upstream: StandInHub, secret: str, monkeypatch: pytest.MonkeyPatch, layout: str
 ) -> None:
-    for module in ("hf_cache", "hf_found"):
+    for module in ("hf_cache", "hf_search"):
         monkeypatch.setattr(f"megalfs.store.{module}.SMALL_BYTES_MAX", 1000)
     files = {"modeling.py": b"pass"} if layout == "small files only" else FILES
     repository = upstream.add("acme/minilm", files)

@@ -27,7 +27,8 @@ from megalfs.node.pull.request import PullOptions
 from megalfs.store import ingest, link_file, verify
 from megalfs.store.blobs import Store
 from megalfs.store.hf_cache import HfCache
-from megalfs.store.hf_found import KEPT_SUFFIX, SHARED_MARKER
+from megalfs.store.hf_found import KEPT_SUFFIX
+from megalfs.store.hf_search import SHARED_MARKER
 from megalfs.store.partial import Partial
 from megalfs.store.path_marks import is_found, pulled_at
 from megalfs.store.removing import remove
