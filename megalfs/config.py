@@ -484,7 +484,7 @@ _SECTIONS: dict[str, dict[str, Key]] = {
         ),
         "hub_caches": _entries(
             """Directories that already contain models, such as "/srv/hf": caches of the Hub's clients, or targets of
-            `hf download --local-dir`. The cache of the node's own user is always searched.""",
+            `hf download --local-dir`. The caches of the node's own user are always searched.""",
             _path,
         ),
     },

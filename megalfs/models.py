@@ -210,7 +210,8 @@ def _access(
     access = HfAccess.of(environ, settings_with().hub_upstream, proxies=chosen)
     if cache_dir is not None:
         cache = HfCache.of({**environ, "HF_HUB_CACHE": os.fspath(cache_dir)})
-        access = replace(access, cache=replace(cache, directory=cache.directory.absolute()))
+        caches = (access.cache.directory, *cache.others)
+        access = replace(access, cache=replace(cache, directory=cache.directory.absolute(), others=caches))
     if token is None or token is True:  # a login is not renewed at `endpoint`
         return replace(access, login=partial(hf_token, os.environ, is_asked=token is True))
     return replace(access, hub=replace(access.hub, token=token or ""), login=None)

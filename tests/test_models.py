@@ -174,6 +174,12 @@ def test_arguments_mean_what_they_mean_to_the_hubs_functions(hub: StandInHub, tm
     assert Path(path) == tmp_path / "cache/models--acme--minilm/snapshots" / Resolved.resolved / "config.json"
 
 
+def test_a_cache_dir_is_filled_from_the_default_cache(hub: StandInHub, tmp_path: Path) -> None:
+    fill_cache(tmp_path / "hf/hub", "acme/minilm", hub.repositories["models/acme/minilm"])
+    path = Path(megalfs.hf_hub_download("acme/minilm", "a/model.safetensors", cache_dir="other"))
+    assert (path.is_relative_to(tmp_path / "other"), path.read_bytes(), hub.bytes_sent) == (True, WEIGHTS, 0)
+
+
 def test_a_dry_run_sees_that_a_directory_has_another_commit(hub: StandInHub) -> None:
     megalfs.snapshot_download("acme/minilm", local_dir="model")
     changed = {"config.json": b"[]", "a/model.safetensors": WEIGHTS[::-1]}

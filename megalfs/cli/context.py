@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from megalfs.config import Settings
     from megalfs.core.node_key import NodeKey
     from megalfs.store.blobs import Store
+    from megalfs.store.hf_search import Places
     from megalfs.store.root import Root
 
 
@@ -79,12 +80,13 @@ class Context(Struct, frozen=True):
 
         return proxies(self.environ)
 
-    def hub_caches(self) -> list[Path]:
-        """This user's directories of Hub models: the cache of the Hub's clients, and the setting `hub_caches`."""
+    def hub_caches(self) -> Places:
+        """This user's directories of Hub models: the caches of the Hub's clients, and the setting `hub_caches`."""
         from megalfs.store.hf_cache import HfCache
+        from megalfs.store.hf_search import Places
 
         self.show_warnings()
-        return [HfCache.of(self.environ).directory, *map(Path, self.settings().hub_caches)]
+        return Places.of(HfCache.of(self.environ), self.settings().hub_caches)
 
     def settings(self) -> Settings:
         """Flag, else `MEGALFS_*`, else the user's file, else the system's."""

@@ -18,7 +18,7 @@ from megalfs.node.pull.targets import current_blob, find_blob
 from megalfs.store.files import one_spelling, real_path
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.hf_contents import ModelFile, files_of, model_folder
-from megalfs.store.hf_search import candidate_folders, is_folder, models_in, repo_of
+from megalfs.store.hf_search import Places, candidate_folders, is_folder, models_in, repo_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -94,8 +94,8 @@ class Targets:
         for spelled in dict.fromkeys((typed, real)):
             if (folder := model_folder(spelled)) is not None:
                 yield Selection(folder, self._at(folder, spelled))
-        is_place = real in map(real_path, self._places())
-        for folder in candidate_folders([typed]):
+        is_place = real in map(real_path, self._places().searched)
+        for folder in candidate_folders(Places([typed])):
             if repo_of(folder.name) or (is_place and model_folder(folder) == folder):
                 yield Selection(folder, self._files(folder))
 

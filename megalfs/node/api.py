@@ -33,6 +33,7 @@ from megalfs.node.pull.request import PullOptions, PullSummary
 from megalfs.node.threads import in_daemon_thread
 from megalfs.node.twins import find_twin, watch_twins
 from megalfs.store.hf_found import FoundModels
+from megalfs.store.hf_search import Places
 from megalfs.store.publishing import PublishedLink, publish_link
 
 if TYPE_CHECKING:
@@ -184,7 +185,7 @@ def _found(store: Store, options: PullOptions, settings: Settings) -> FoundModel
     """Models that this user has already."""
     if options.hf is None:
         return None
-    return FoundModels(store, [options.hf.cache.directory, *map(Path, settings.hub_caches)])
+    return FoundModels(store, Places.of(options.hf.cache, settings.hub_caches))
 
 
 async def _ends_before(stop: asyncio.Event, work: asyncio.Task[Any]) -> bool:

@@ -46,6 +46,17 @@ _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _OF_FILE_MANAGER = re.compile(r"\._.*|\.DS_Store|Thumbs\.db|desktop\.ini")
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})", re.ASCII)
 _TRUE = frozenset({"1", "ON", "YES", "TRUE"})  # ENV_VARS_TRUE_VALUES of huggingface_hub/constants.py
+# Libraries that pass their own cache to the client, or have their own client.
+_OTHER_CACHES = (
+    "TRANSFORMERS_CACHE",  # transformers 4, which also reads the next two
+    "PYTORCH_TRANSFORMERS_CACHE",
+    "PYTORCH_PRETRAINED_BERT_CACHE",
+    "SENTENCE_TRANSFORMERS_HOME",
+    "KERNELS_CACHE",
+    "HF_KERNELS_CACHE",
+    "FASTEMBED_CACHE_PATH",
+    "LLAMA_CACHE",
+)
 
 
 class _TreeFile(Struct, omit_defaults=True):
@@ -68,13 +79,15 @@ class HfCache(Struct, frozen=True):
 
     directory: Path
     may_link: bool = True  # False if the user has turned symlinks off
+    others: tuple[Path, ...] = ()  # the user's other caches, which are only read
 
     @classmethod
     def of(cls, environ: Mapping[str, str]) -> Self:
         """The cache of clients with this environment."""
         named = environ.get("HF_HUB_CACHE") or environ.get("HUGGINGFACE_HUB_CACHE")
         directory = _expanded(named, environ) if named else hf_home(environ) / "hub"
-        return cls(directory, may_link=not is_set(environ, "HF_HUB_DISABLE_SYMLINKS"))
+        others = tuple(_expanded(environ[name], environ) for name in _OTHER_CACHES if environ.get(name))
+        return cls(directory, may_link=not is_set(environ, "HF_HUB_DISABLE_SYMLINKS"), others=others)
 
     def has_symlinks(self, repo: HfRepo) -> bool:
         """Whether new files of a repository get symlinks. It writes a probe, so call it only before a write."""

@@ -36,6 +36,7 @@ from megalfs.store.hf_search import (
     SHARED_MARKER,
     FoundFile,
     Model,
+    Places,
     candidate_folders,
     directories_in,
     download_folders,
@@ -84,15 +85,11 @@ def cached_id(folder: str) -> Oid:
 class FoundModels:
     """The models that one store can use. Thread-safe; methods block unless they use the last scan."""
 
-    def __init__(self, store: Store, places: Iterable[Path]) -> None:
-        """
-        Args:
-            places: caches, directories with a cache in `hub`, and directories that `hf download --local-dir` filled.
-                The first is the cache that downloads go to.
-        """
+    def __init__(self, store: Store, places: Places) -> None:
         self._store = store
-        self._places = tuple(dict.fromkeys(places))
-        self._caches = [HfCache(each) for place in self._places for each in (place, place / "hub")]
+        self._places = places
+        searched = (each for place in places.searched for each in (place, place / "hub"))
+        self._caches = list(map(HfCache, dict.fromkeys((*searched, *places.caches))))
         self._lists = HfCache(store.root.host / LISTS_NAME)
         self._lock = threading.Lock()
         self._files: dict[Oid, list[FoundFile]] = {}
@@ -282,21 +279,15 @@ class FoundModels:
 
     def own_folders(self) -> list[Path]:
         """The repositories' directories in the cache that downloads go to."""
-        return [
-            each
-            for place in self._places[:1]
-            for each in directories_in(place)
-            if REPO_FOLDER.match(each.name)
-        ]
+        return [each for each in directories_in(self._caches[0].directory) if REPO_FOLDER.match(each.name)]
 
     def sweep(self) -> None:
         """Removes the links that killed nodes left. A file that has no other name gets its own back."""
-        for place in self._places[:1]:  # the others are only read
-            for path, blob in _kept_in(place):
-                with suppress(OSError):
-                    with suppress(FileExistsError):
-                        os.link(path, blob)
-                    path.unlink()
+        for path, blob in _kept_in(self._caches[0].directory):  # the other caches are only read
+            with suppress(OSError):
+                with suppress(FileExistsError):
+                    os.link(path, blob)
+                path.unlink()
 
     def _candidates(self, oid: Oid, *, besides: Path | None = None) -> Iterator[tuple[Path, Stamp]]:
         """The regular files that may hold a blob, and do not hang. `besides` is as for `hangs`."""

@@ -9,11 +9,12 @@ import logging
 import os
 import re
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import filterfalse, islice
 from pathlib import Path
+from typing import Self
 
 from msgspec import Struct
 
@@ -34,6 +35,27 @@ _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 REPO_FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
 
 
+class Places(Struct, frozen=True):
+    """The directories that hold models.
+
+    Attributes:
+        searched: caches, directories with a cache in `hub`, and directories with `--local-dir` downloads.
+            The first is the cache that downloads go to.
+        caches: more caches. Nothing else is sought there, since users point them at `/tmp` or a scratch disk.
+    """
+
+    searched: Sequence[Path]
+    caches: Sequence[Path] = ()
+
+    @classmethod
+    def of(cls, cache: HfCache, hub_caches: Iterable[str]) -> Self:
+        """A user's caches, and the directories of the setting."""
+        return cls([cache.directory, *map(Path, hub_caches)], cache.others)
+
+    def __iter__(self) -> Iterator[Path]:
+        return iter(dict.fromkeys((*self.searched, *self.caches)))
+
+
 class FoundFile(Struct, frozen=True):
     """A large file, and the directory of its model."""
 
@@ -51,7 +73,7 @@ class Model(Struct, frozen=True):
     at_s: int  # the time of its newest file, in seconds since 1970
 
 
-def models_in(places: Iterable[Path]) -> list[Model]:
+def models_in(places: Places) -> list[Model]:
     """The models in these directories, the oldest first."""
     models = []
     for path, name in candidate_folders(places).items():
@@ -75,15 +97,18 @@ def _stats(paths: Iterable[Path]) -> list[os.stat_result]:
     return found
 
 
-def candidate_folders(places: Iterable[Path]) -> dict[Path, str]:
+def candidate_folders(places: Places) -> dict[Path, str]:
     """The directories that may hold one model each, with their names."""
     found: dict[Path, str] = {}
-    for place in filterfalse(hangs, places):
+    for place in filterfalse(hangs, dict.fromkeys(places.searched)):
         near = directories_in(place)
         for folder in (place, *near, *directories_in(place / "hub")):
             found.setdefault(folder, folder.name)
         for folder in _downloads_below(place, near):
             found.setdefault(folder, folder.relative_to(place).as_posix())
+    for folder in (each for cache in places.caches for each in directories_in(cache)):
+        if REPO_FOLDER.match(folder.name):
+            found.setdefault(folder, folder.name)
     return found
 
 

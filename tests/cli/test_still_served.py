@@ -24,6 +24,7 @@ from megalfs.core.repos.repoid import RepoId
 from megalfs.store.blobs import Store
 from megalfs.store.gc import collect
 from megalfs.store.hf_found import FoundModels
+from megalfs.store.hf_search import Places
 from megalfs.store.publishing import publish_path
 from megalfs.store.repos import Repo, Repos
 from megalfs.store.root import Root
@@ -61,7 +62,7 @@ def test_seed_names_the_found_models_that_other_machines_get(store: Store, tmp_p
     for name, content in weights.items():
         fill_cache(tmp_path / "hub", name, StandInHub().add(name, {"model.safetensors": content}))
     assert also_served(store) == ""
-    found = FoundModels(store, [tmp_path / "hub"])
+    found = FoundModels(store, Places([tmp_path / "hub"]))
     found.share([oid_of(weights["acme/loaded"])])
     assert "also served: hf://acme/loaded\n" in also_served(store)
     assert found.take_up(oid_of(weights["acme/loaded"]))

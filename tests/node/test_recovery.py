@@ -14,6 +14,7 @@ from megalfs.errors import BusyError, StoreError
 from megalfs.node.pull.command import PullSet
 from megalfs.store.blobs import Store
 from megalfs.store.hf_found import FoundModels
+from megalfs.store.hf_search import Places
 from megalfs.store.publishing import publish_link
 from megalfs.store.root import Root
 
@@ -115,7 +116,7 @@ def cached(tmp_path, monkeypatch):
         / "model.safetensors"
     )
     with Store(Root.open(tmp_path / "root", create=True)) as store:
-        yield FoundModels(store, [tmp_path / "hub"]), oid_of(path.read_bytes()), path
+        yield FoundModels(store, Places([tmp_path / "hub"])), oid_of(path.read_bytes()), path
 
 
 @pytest.mark.parametrize(

@@ -94,6 +94,7 @@ HUB_CLIENTS = {
     "0.36": pip("huggingface-cli", "huggingface_hub==0.36.2", "hf_xet>=1.2"),
     "2.x without xet": pip("hf", "huggingface_hub>=2"),
 }
+OLD_TRANSFORMERS = pip("transformers", "transformers==4.57.1")
 OLDEST_HUB_CLIENT = pip("huggingface-cli", "huggingface_hub==0.20.3")
 FIRST_NOTES_CLIENT = pip("huggingface-cli", "huggingface_hub==0.23.5")  # `--local-dir` writes `.huggingface`
 OLD_XET_CLIENT = pip("huggingface-cli", "huggingface_hub==0.34.4", "hf_xet==1.1.7")

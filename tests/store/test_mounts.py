@@ -18,6 +18,7 @@ from megalfs.node.threads import ANSWERING_MAX, asker, for_asker
 from megalfs.store import mounts
 from megalfs.store.blobs import Store
 from megalfs.store.hf_found import FoundModels
+from megalfs.store.hf_search import Places
 from megalfs.store.publishing import publish_link
 from megalfs.store.root import Root
 from megalfs.store.state import FileState
@@ -133,9 +134,9 @@ def test_a_store_skips_a_file_only_on_request(up, tmp_path, store):
 def test_only_the_cache_for_downloads_is_awaited(up, tmp_path, store):
     repo, cached = HfRepo.parse("acme/model"), StandInHub().add("acme/model", example())
     fill_cache(tmp_path / "n fs", "acme/model", cached)
-    assert FoundModels(store, [tmp_path / "local", tmp_path / "n fs"]).listing(repo, "main") is None
+    assert FoundModels(store, Places([tmp_path / "local", tmp_path / "n fs"])).listing(repo, "main") is None
     with ThreadPoolExecutor() as pool:
-        listing = pool.submit(FoundModels(store, [tmp_path / "n fs"]).listing, repo, "main")
+        listing = pool.submit(FoundModels(store, Places([tmp_path / "n fs"])).listing, repo, "main")
         threading.Timer(0.2, up.set).start()
         assert listing.result().id == cached.commit
 
@@ -144,7 +145,7 @@ def test_a_found_file_stays_private_while_it_hangs(up, tmp_path, store):
     snapshot = fill_cache(tmp_path / "local", "acme/model", StandInHub().add("acme/model", example()))
     blob = (snapshot / "model.safetensors").resolve()
     blob.symlink_to(blob.rename(tmp_path / "n fs/moved"))
-    found, oid = FoundModels(store, [tmp_path / "local"]), oid_of(blob.read_bytes())
+    found, oid = FoundModels(store, Places([tmp_path / "local"])), oid_of(blob.read_bytes())
     up.set()
     wait_until(lambda: found.take_up(oid), "the file is hashed")
     up.clear()
@@ -155,7 +156,7 @@ def test_a_found_file_stays_private_while_it_hangs(up, tmp_path, store):
 def test_a_scan_remembers_the_files_that_hang(up, tmp_path, store):
     snapshot = fill_cache(tmp_path / "n fs", "acme/model", StandInHub().add("acme/model", example()))
     found, oid = (
-        FoundModels(store, [tmp_path / "n fs"]),
+        FoundModels(store, Places([tmp_path / "n fs"])),
         oid_of((snapshot / "model.safetensors").read_bytes()),
     )
     up.set()

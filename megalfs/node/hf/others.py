@@ -39,7 +39,7 @@ from megalfs.node.calls import OwnNodeError
 from megalfs.node.threads import for_asker
 from megalfs.store.files import exists, write_atomic
 from megalfs.store.hf_found import FoundModels, cached_id
-from megalfs.store.hf_search import repo_of
+from megalfs.store.hf_search import Places, repo_of
 from megalfs.store.key_log import key_log
 from megalfs.store.stamp import Stamp, settle
 
@@ -496,7 +496,7 @@ def _listed_ids(folder: Path, _stamp: Stamp) -> set[bytes]:
 def found_models(node: PeerNode, cache: HfCache) -> FoundModels:
     """The node's `found`; the first service that needs it creates it."""
     if node.found is None:
-        node.found = FoundModels(node.store, [cache.directory, *map(Path, node.settings.hub_caches)])
+        node.found = FoundModels(node.store, Places.of(cache, node.settings.hub_caches))
     return node.found
 
 

@@ -16,6 +16,7 @@ from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.store import claim
 from megalfs.store.blobs import Store
 from megalfs.store.hf_found import FoundModels
+from megalfs.store.hf_search import Places
 from megalfs.store.partial import Partial
 from megalfs.store.root import Root
 
@@ -91,7 +92,7 @@ def test_shared_files_are_appended_to_their_list(tmp_path):
     fill_cache(tmp_path / "hub", NAME, repository)
     oids = [oid_of(file.content) for file in repository.files.values()]
     with Store(Root.open(tmp_path / "root", create=True)) as store:
-        node, command, later = (FoundModels(store, [tmp_path / "hub"]) for _ in range(3))
+        node, command, later = (FoundModels(store, Places([tmp_path / "hub"])) for _ in range(3))
         path = store.root.host / "shared-models"
         path.write_text(f"{oids[0]}\n{Random(1).randbytes(9).hex()}")  # a crash has cut the last line
         inode = path.stat().st_ino

@@ -32,7 +32,7 @@ from megalfs.store.blobs import Store
 from megalfs.store.gc import collect
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.hf_found import FoundModels, cached_id
-from megalfs.store.hf_search import models_in
+from megalfs.store.hf_search import Places, models_in
 from megalfs.store.ingest import publish_bytes
 from megalfs.store.root import Root
 
@@ -216,7 +216,7 @@ def test_models_are_listed_by_name(tmp_path: Path) -> None:
     notes.mkdir(parents=True)
     (notes / "w.bin.metadata").write_text(f"{'0' * 40}\r\n{oid_of(WEIGHTS)}\r\n1.0\r\n")
     (tmp_path / "llama/w.bin").write_bytes(WEIGHTS)
-    assert {model.name for model in models_in([tmp_path])} == {
+    assert {model.name for model in models_in(Places([tmp_path]))} == {
         "hf://gpt2",
         "hf://datasets/squad",
         "hf://kernels/acme/rot",
@@ -243,7 +243,7 @@ def test_local_dirs_are_found_four_levels_down(tmp_path: Path) -> None:
         fill_directory(place / name, repository)
     (place / "linked").symlink_to(tmp_path / "disk")
     (place / "acme/loop").symlink_to(place)
-    assert sorted(model.name for model in models_in([place])) == sorted([*found, "linked/minilm"])
+    assert sorted(model.name for model in models_in(Places([place]))) == sorted([*found, "linked/minilm"])
 
 
 def test_the_search_for_local_dirs_is_bounded(
@@ -256,12 +256,12 @@ def test_the_search_for_local_dirs_is_bounded(
         fill_directory(tmp_path / name, repository)
     for number in range(40):
         (tmp_path / f"images/{number}.png").touch()
-    assert {model.name for model in models_in([tmp_path])} == {"org/minilm", "zoo"}
+    assert {model.name for model in models_in(Places([tmp_path]))} == {"org/minilm", "zoo"}
     assert not caplog.records
     for number in range(30):
         (tmp_path / f"empty-{number}").mkdir()
     for _ in range(2):
-        assert {model.name for model in models_in([tmp_path])} == {"zoo"}
+        assert {model.name for model in models_in(Places([tmp_path]))} == {"zoo"}
     (warning,) = caplog.messages
     assert str(tmp_path) in warning
 
@@ -472,7 +472,7 @@ def test_every_cached_repository_is_found_through_a_tracker(
             repo = HfRepo.parse("acme/minilm")
             listed = Hub(upstream.url).files(repo, repository.commit)
             HfCache(tmp_path / "hub").set_files(repo, repository.commit, listed)
-        (model,) = models_in([tmp_path])
+        (model,) = models_in(Places([tmp_path]))
         assert (model.name, model.size) == ("hf://acme/minilm", len(WEIGHTS))
         assert (oid_of(WEIGHTS) in model.files) == (layout == "no symlinks")
     upstream.is_down = True
@@ -549,7 +549,7 @@ def test_a_cache_without_symlinks_is_not_read_again_for_each_request(
         return open_path(path, *args, **options)
 
     with Store(Root.open(tmp_path / "root", create=True)) as store:
-        found = FoundModels(store, [tmp_path / "hub"])
+        found = FoundModels(store, Places([tmp_path / "hub"]))
         monkeypatch.setattr(Path, "open", counted)
         for file in repository.files.values():
             assert found.listing(repo, "main") is not None

@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from hub_nodes import fill_cache, get, hub_node, oid_of, state_of
+from hub_nodes import fill_cache, fill_directory, get, hub_node, oid_of, state_of
 from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.config import Settings
@@ -26,7 +26,9 @@ from megalfs.node.pull import from_disk
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions, PullSummary
 from megalfs.store.blobs import Store
+from megalfs.store.hf_cache import HfCache
 from megalfs.store.hf_found import take_up_found
+from megalfs.store.hf_search import Places, models_in
 from megalfs.store.path_marks import is_found
 from megalfs.store.removing import remove
 from megalfs.store.root import Root
@@ -306,6 +308,18 @@ def test_a_directory_without_a_clients_notes_stays_the_users(
             with pytest.raises(PolicyError, match="before megalfs"):
                 remove(store, place / name)
     assert state_of(place) == before
+
+
+@pytest.mark.parametrize(
+    "variable", ["SENTENCE_TRANSFORMERS_HOME", "KERNELS_CACHE", "FASTEMBED_CACHE_PATH", "LLAMA_CACHE"]
+)
+def test_only_repositories_are_sought_in_the_cache_of_a_library(
+    tmp_path: Path, hub: StandInHub, variable: str
+) -> None:
+    fill_cache(tmp_path / "scratch", "acme/minilm", repository := hub.add("acme/minilm", FILES))
+    fill_directory(tmp_path / "scratch/unrelated", repository)
+    cache = HfCache.of({"HOME": str(tmp_path), variable: "~/scratch"})
+    assert [model.name for model in models_in(Places.of(cache, ()))] == ["hf://acme/minilm"]
 
 
 def test_a_second_machine_updates_a_shared_directory_but_not_an_edit(tmp_path: Path, hub: StandInHub) -> None:

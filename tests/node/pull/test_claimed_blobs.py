@@ -20,6 +20,7 @@ from megalfs.node.pull.request import PullOptions, PullRequest
 from megalfs.node.questions import Held, HeldManifest, WantedBlob
 from megalfs.store.access import FOUND, GATED
 from megalfs.store.hf_found import FoundModels
+from megalfs.store.hf_search import Places
 from megalfs.store.publishing import publish_link
 
 FRIEND, EVE = (SigningKey(bytes([number]) * 32).public for number in (1, 2))
@@ -121,7 +122,7 @@ def test_an_earlier_claim_ends_when_the_file_arrives_otherwise(play, tmp_path, c
             node.restrict(oid)
             node.inherit_readers([EVE], oid)  # a neighbour's list does not replace ours
         if "found" in arrival:
-            assert FoundModels(node.store, [tmp_path / "hub"]).take_up(oid)
+            assert FoundModels(node.store, Places([tmp_path / "hub"])).take_up(oid)
         node.open_up(FOUND, GATED)  # anyone can make files with these ids
         node.inherit_readers([EVE], FOUND, GATED)
         assert [node.may_read(key, oid) for key in (EVE, FRIEND)] == [False, arrival != "found"]

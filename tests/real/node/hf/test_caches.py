@@ -92,6 +92,20 @@ def test_a_cache_of_an_old_client_is_used_and_stays_usable(tmp_path: Path, upstr
     assert "acme/minilm" in client.ok("hf", "scan-cache")
 
 
+@pytest.mark.parametrize("variable", ["TRANSFORMERS_CACHE", "PYTORCH_TRANSFORMERS_CACHE"])
+def test_the_cache_of_transformers_4_is_found(tmp_path: Path, upstream: StandInHub, variable: str) -> None:
+    own = {variable: str(tmp_path / "scratch")}
+    client = hf_client(tmp_path / "ann", upstream.url, "transformers 4", environ=own)
+    load = "from transformers.utils import cached_file; cached_file('acme/minilm', 'model.safetensors')"
+    client.ok("python", "-c", load, HF_HUB_DISABLE_XET="1")
+    sent, state = upstream.bytes_sent, state_of(tmp_path / "scratch")
+    with closing(Megalfs(client.home, environ=own | {"MEGALFS_HUB_UPSTREAM": upstream.url})) as ann:
+        assert f"hf://acme/minilm ({tmp_path}/scratch/" in ann.ok("ls").out
+        node = f"http://{ann.serve('node', 'start').address}"
+        hf_client(tmp_path / "bob", node).ok("hf", "download", "acme/minilm")
+    assert (upstream.bytes_sent - sent < 1000, state_of(tmp_path / "scratch")) == (True, state)
+
+
 def test_rm_refuses_a_local_dir_of_an_old_client(tmp_path: Path, upstream: StandInHub) -> None:
     client = hf_client(tmp_path / "ann", upstream.url, "0.20")
     client.ok("hf", "download", "acme/minilm", "--local-dir", "minilm")
