@@ -483,8 +483,8 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             _network,
         ),
         "hub_caches": _entries(
-            """Directories that already contain models, such as "/srv/hf": caches of the Hub's clients, or targets of
-            `hf download --local-dir`. The caches of the node's own user are always searched.""",
+            """Directories that already contain models, such as "/srv/hf": caches of the Hub's clients, targets of
+            `hf download --local-dir`, or git clones. The caches of the node's own user are always searched.""",
             _path,
         ),
     },

@@ -17,8 +17,7 @@ from megalfs.errors import NotFoundError
 from megalfs.store.files import exists, real_path
 from megalfs.store.gc import half_done
 from megalfs.store.hf_directory import noted_directories, pulled_together
-from megalfs.store.hf_found import is_in_cache
-from megalfs.store.hf_search import models_in
+from megalfs.store.hf_search import is_in_cache, models_in
 from megalfs.store.holdings import holdings, is_published_here, without_evicted
 from megalfs.store.mounts import hangs, is_gone, real_unless_hanging
 from megalfs.store.path_marks import is_found

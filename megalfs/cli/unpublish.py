@@ -92,7 +92,8 @@ def _paths_of(store: Store, target: str) -> list[Path]:
 
 
 def _show(context: Context, result: Unpublished, copies: list[Path]) -> None:
-    from megalfs.store.hf_found import how_to_remove, is_in_cache
+    from megalfs.store.hf_found import how_to_remove
+    from megalfs.store.hf_search import is_in_cache
     from megalfs.store.path_marks import spellings
 
     ui, is_dry = context.ui, context.args.dry_run

@@ -30,17 +30,19 @@ from megalfs.errors import MegalfsError, PolicyError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import exists, real_path
 from megalfs.store.hf_cache import HfCache, small_unlinked_in
+from megalfs.store.hf_guesses import Guesses
 from megalfs.store.hf_notes import notes_of
 from megalfs.store.hf_search import (
     REPO_FOLDER,
-    SHARED_MARKER,
     FoundFile,
     Model,
     Places,
+    Unhashed,
     candidate_folders,
     directories_in,
     download_folders,
     is_folder,
+    is_in_cache,
     large_files,
     models_in,
     repo_of,
@@ -72,7 +74,7 @@ _restricting = threading.RLock()  # SQLite has no queue: threads that write at o
 class _Scan(NamedTuple):
     located: dict[Oid, FoundFile]
     files: dict[Oid, list[FoundFile]]
-    small: dict[str, list[Path]]
+    unhashed: Unhashed
     model_ids: set[Oid]
     times: dict[Path, int | None]
 
@@ -94,6 +96,8 @@ class FoundModels:
         self._lock = threading.Lock()
         self._files: dict[Oid, list[FoundFile]] = {}
         self._located: dict[Oid, FoundFile] = {}  # by `look_for`
+        self._guesses = Guesses(store)
+        self._guessed: set[tuple[Oid, Path]] = set()
         self._local_small: dict[str, list[Path]] = {}  # the small files of `--local-dir` downloads, by git id
         self._model_ids: set[Oid] = set()
         self._is_scanned = False
@@ -102,7 +106,8 @@ class FoundModels:
         self._rescan_at = self._refresh_at = 0.0
         self._rescanning = threading.Lock()
         self._hashing: dict[Oid, threading.Lock] = {}
-        self._rejected: dict[Path, tuple[Stamp, float]] = {}  # until the stamp changes, or the time comes
+        # Each holds until the stamp changes, or the time comes.
+        self._rejected: dict[tuple[Oid, Path], tuple[Stamp, float]] = {}
         self._shared: set[Oid] = set()
         self._unopened: set[Oid] = set()  # shared, but the table of readers may still restrict them
         self._public: set[Oid] = set()  # all files passed to `share`, also those that have yet to arrive
@@ -116,14 +121,15 @@ class FoundModels:
         """Lists the directories again. Returns the ids to announce: all large files, and `cached_id` of each model."""
         with self._lock:
             began = thread_time()
-            self._located, files, small, ids, times = watched(partial(self._list_all, dict(self._located)))
+            self._located, files, unhashed, ids, times = watched(partial(self._list_all, dict(self._located)))
             self._shared |= self._read_shared()
             # A removed file keeps its key, and so stays private until the announcer has dropped it.
             unseen = self._files.keys() - files.keys()
             hanging = {oid: [each for each in self._files[oid] if hangs(each.path)] for oid in unseen}
             self._files, self._is_scanned = hanging | files, True
             self._model_ids |= ids
-            self._unlinked, self._local_small = {}, small
+            self._unlinked, self._local_small = {}, unhashed.small
+            self._guesses = Guesses(self._store, unhashed.unnamed)
             self._rescan_at = time.monotonic() + RESCAN_REST * (thread_time() - began)
             self._watched, self._scanned_ids = times, ids | files.keys()
             return self._scanned_ids
@@ -134,16 +140,15 @@ class FoundModels:
         }
         files = {oid: [each] for oid, each in located.items()}
         times = times_of(cache.directory for cache in self._caches)
-        candidates = candidate_folders(self._places)
+        candidates = candidate_folders(self._places, unhashed := Unhashed())
         times = times_of(chain.from_iterable(map(download_folders, candidates))) | times
-        small: dict[str, list[Path]] = {}
         for folder in candidates:
-            for oid, found in large_files(folder, self._lists, small):
+            for oid, found in large_files(folder, self._lists, unhashed):
                 files.setdefault(oid, []).append(found)
         # Tokenizers and the code of models have repositories without large files.
         folders = {each for each in candidates if is_folder(each / "snapshots")}
         folders |= {found.model for each in files.values() for found in each}
-        return _Scan(located, files, small, {cached_id(folder.name) for folder in folders}, times)
+        return _Scan(located, files, unhashed, {cached_id(folder.name) for folder in folders}, times)
 
     def _caches_of(self, repo: HfRepo, blob: str = "") -> Iterator[HfCache]:
         """The caches in which a repository does not hang. Waits for the first, since a download needs it anyway."""
@@ -164,22 +169,29 @@ class FoundModels:
             self.scan()
 
     def look_for(self, repo: HfRepo, commit: str, file: HfFile) -> None:
-        """Finds a large file that the last scan missed: it is new, or its cache has no symlinks."""
+        """Finds a large file that the last scan missed: it is new, or nothing on the disk names its SHA-256."""
         self._scan_once()
         if file.oid is None or self.has(file.oid):
             return
         for cache in self._caches_of(repo, file.etag):
             if (path := cache.find(repo, commit, file)) is not None:
-                with self._lock:
-                    self._located[file.oid] = found = FoundFile(path, cache.directory / repo.folder)
-                    self._files.setdefault(file.oid, []).append(found)
+                self._locate(file.oid, FoundFile(path, cache.directory / repo.folder))
+        if file.size < RESCAN_BYTES_MIN or self.has(file.oid):
+            return
         # Only a scan finds it in another model, or in a `--local-dir` download.
-        if file.size >= RESCAN_BYTES_MIN and not (
-            self.has(file.oid) or self._store.holds(file.oid, may_wait=False)
-        ):
+        if not self._store.holds(file.oid, may_wait=False):
             with self._rescanning:
                 if time.monotonic() >= self._rescan_at:
                     self.scan()
+        if not self.has(file.oid) and (path := self._guesses.guess(repo, file)) is not None:
+            self._guessed.add((file.oid, path))
+            self._locate(file.oid, FoundFile(path, path.parent))
+
+    def _locate(self, oid: Oid, found: FoundFile) -> None:
+        with self._lock:
+            self._located[oid] = found
+            if found not in (files := self._files.setdefault(oid, [])):
+                files.append(found)
 
     def refresh(self) -> set[Oid]:
         """As `scan`, but reuses the last result unless a download has changed a directory. It misses some changes."""
@@ -292,13 +304,13 @@ class FoundModels:
     def _candidates(self, oid: Oid, *, besides: Path | None = None) -> Iterator[tuple[Path, Stamp]]:
         """The regular files that may hold a blob, and do not hang. `besides` is as for `hangs`."""
         for found in self._files.get(oid, ()):
-            if not hangs(found.path, besides=besides) and (usable := self._usable(found)) is not None:
+            if not hangs(found.path, besides=besides) and (usable := self._usable(oid, found)) is not None:
                 yield usable
 
-    def _usable(self, found: FoundFile) -> tuple[Path, Stamp] | None:
+    def _usable(self, oid: Oid, found: FoundFile) -> tuple[Path, Stamp] | None:
         path = real_path(found.path)
         with suppress(OSError):
-            stamp, (rejected, until) = Stamp.of(path.stat()), self._rejected.get(path, (None, 0.0))
+            stamp, (rejected, until) = Stamp.of(path.stat()), self._rejected.get((oid, path), (None, 0.0))
             if path.is_file() and (stamp != rejected or time.monotonic() >= until):
                 return path, stamp
         return None
@@ -313,7 +325,7 @@ class FoundModels:
 
     def may_have(self, oid: Oid) -> bool:
         """As `has`, for access rules: a file that hangs counts, since it can return at any moment."""
-        return any(hangs(found.path) or self._usable(found) for found in self._files.get(oid, ()))
+        return any(hangs(found.path) or self._usable(oid, found) for found in self._files.get(oid, ()))
 
     def among(self, oids: Iterable[Oid]) -> set[Oid]:
         """Those of the blobs that `take_up` would look at. Blocks."""
@@ -370,9 +382,9 @@ class FoundModels:
         if unread:
             log.warning("%s cannot be read now, and is not used", path)
             now = time.monotonic()
-            self._rejected[path] = stamp, now + max(REREAD_S_MIN, RESCAN_REST * (now - began))
+            self._rejected[oid, path] = stamp, now + max(REREAD_S_MIN, RESCAN_REST * (now - began))
         else:
-            self._reject(path, stamp)
+            self._reject(oid, path, stamp)
         return False
 
     def read(self, oid: Oid, *, bytes_max: int) -> bytes | None:
@@ -382,12 +394,16 @@ class FoundModels:
                 with suppress(OSError, ChangedError), os.fdopen(open_regular(path), "rb") as file:
                     if hashlib.sha256(content := file.read(stamp.size)).digest() == oid.raw:
                         return content
-                    self._reject(path, stamp)
+                    self._reject(oid, path, stamp)
         return None
 
-    def _reject(self, path: Path, stamp: Stamp) -> None:
-        log.warning("%s is damaged, and is not used", path)
-        self._rejected[path] = stamp, math.inf
+    def _reject(self, oid: Oid, path: Path, stamp: Stamp) -> None:
+        if (oid, path) in self._guessed:
+            self._guesses.note_wrong(oid, path)
+            self._located.pop(oid, None)  # or the node would go on announcing it
+        else:
+            log.warning("%s is damaged, and is not used", path)
+        self._rejected[oid, path] = stamp, math.inf
 
     def restrict(self, oids: Iterable[Oid]) -> None:
         """Restricts the found files of a gated model together. `take_up` would wait for the disk for each one."""
@@ -557,14 +573,6 @@ def restore_name(blob: Path) -> None:
 def second_links(blob: Path) -> list[Path]:
     """The links of `node/hf/kept_copy.py` for one blob."""
     return list(blob.parent.glob(f".{blob.name}.*{KEPT_SUFFIX}")) if _SHA256.match(blob.name) else []
-
-
-def is_in_cache(path: Path) -> bool:
-    """Whether a file is a blob in a cache. Clients replace such files, and never write into them."""
-    folder = path.parent
-    if folder.name == "blobs":
-        return REPO_FOLDER.match(folder.parent.name) is not None
-    return folder.parent.name == "blobs" and (folder.parent / SHARED_MARKER).exists()
 
 
 # --- ownership ------------------------------------------------------------------------------------------------------

@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.store.files import real_path
-from megalfs.store.hf_found import is_in_cache
-from megalfs.store.hf_search import is_folder, repo_of
+from megalfs.store.hf_search import is_folder, is_in_cache, repo_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

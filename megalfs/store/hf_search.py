@@ -97,14 +97,22 @@ def _stats(paths: Iterable[Path]) -> list[os.stat_result]:
     return found
 
 
-def candidate_folders(places: Places) -> dict[Path, str]:
+class Unhashed(Struct):
+    """Collects the files that a search passes, and whose SHA-256 it does not learn."""
+
+    small: dict[str, list[Path]] = {}  # the files of `--local-dir` downloads, by git id
+    unnamed: list[str] = []  # the paths of files that may lack a note, a list and a symlink
+
+
+def candidate_folders(places: Places, unhashed: Unhashed | None = None) -> dict[Path, str]:
     """The directories that may hold one model each, with their names."""
+    unnamed = [] if unhashed is None else unhashed.unnamed
     found: dict[Path, str] = {}
     for place in filterfalse(hangs, dict.fromkeys(places.searched)):
-        near = directories_in(place)
+        near = directories_in(place, unnamed)
         for folder in (place, *near, *directories_in(place / "hub")):
             found.setdefault(folder, folder.name)
-        for folder in _downloads_below(place, near):
+        for folder in _downloads_below(place, near, unnamed):
             found.setdefault(folder, folder.relative_to(place).as_posix())
     for folder in (each for cache in places.caches for each in directories_in(cache)):
         if REPO_FOLDER.match(folder.name):
@@ -112,7 +120,7 @@ def candidate_folders(places: Places) -> dict[Path, str]:
     return found
 
 
-def _downloads_below(place: Path, directories: Iterable[Path]) -> Iterator[Path]:
+def _downloads_below(place: Path, directories: Iterable[Path], files: list[str]) -> Iterator[Path]:
     """The `--local-dir` downloads below the directories of a place, nearest first. The search is bounded."""
     waiting, left = deque((each, 1) for each in directories), SEARCH_ENTRIES_MAX
     seen = {(each.st_dev, each.st_ino) for each in _stats([place])}
@@ -137,7 +145,7 @@ def _downloads_below(place: Path, directories: Iterable[Path]) -> Iterator[Path]
                 entries = list(islice(listed, DIRECTORY_ENTRIES_MAX + 1))
             left -= len(entries)
             if len(entries) <= DIRECTORY_ENTRIES_MAX:
-                waiting.extend((each, depth + 1) for each in _directories_among(entries))
+                waiting.extend((each, depth + 1) for each in _directories_among(entries, files))
 
 
 @lru_cache
@@ -159,9 +167,13 @@ def times_of(paths: Iterable[Path]) -> dict[Path, int | None]:
 
 
 def large_files(
-    folder: Path, lists: HfCache | None = None, small: dict[str, list[Path]] | None = None
+    folder: Path, lists: HfCache | None = None, unhashed: Unhashed | None = None
 ) -> Iterator[tuple[Oid, FoundFile]]:
-    return _blobs(folder, lists) if REPO_FOLDER.match(folder.name) else _copied(folder, small)
+    """The files of a model whose SHA-256 is known. `lists` is as for `unlinked_in`."""
+    unhashed = unhashed or Unhashed()
+    if REPO_FOLDER.match(folder.name):
+        return _blobs(folder, lists, unhashed.unnamed)
+    return _copied(folder, unhashed.small)
 
 
 def _small_files(folder: Path) -> Iterator[Path]:
@@ -174,7 +186,7 @@ def _small_files(folder: Path) -> Iterator[Path]:
         yield from (path for _, path in noted_files(folder))
 
 
-def _blobs(folder: Path, lists: HfCache | None) -> Iterator[tuple[Oid, FoundFile]]:
+def _blobs(folder: Path, lists: HfCache | None, unnamed: list[str]) -> Iterator[tuple[Oid, FoundFile]]:
     """The large files of a repository in a cache. Without symlinks, clients move each blob into its snapshot."""
     with suppress(OSError), os.scandir(folder / "blobs") as entries:
         for entry in entries:
@@ -184,42 +196,56 @@ def _blobs(folder: Path, lists: HfCache | None) -> Iterator[tuple[Oid, FoundFile
         oid = each.listed.oid if each.listed is not None and each.listed.size == each.size else None
         if oid is not None and not os.path.lexists(folder / "blobs" / str(oid)):
             yield oid, FoundFile(each.path, folder)
+        elif each.listed is None:
+            unnamed.append(str(each.path))
 
 
-def _copied(directory: Path, small: dict[str, list[Path]] | None) -> Iterator[tuple[Oid, FoundFile]]:
+def _copied(directory: Path, small: dict[str, list[Path]]) -> Iterator[tuple[Oid, FoundFile]]:
     """The large files of a `--local-dir` download. Adds the others to `small`, so that each note is read once."""
     for etag, path in noted_files(directory):
         if _SHA256.match(etag):
             yield Oid.parse(etag), FoundFile(path, directory)
-        if small is not None:  # a git id may have 64 digits too
-            small.setdefault(etag, []).append(path)
+        small.setdefault(etag, []).append(path)  # a git id may have 64 digits too
 
 
-def directories_in(place: Path) -> list[Path]:
+def directories_in(place: Path, files: list[str] | None = None) -> list[Path]:
+    """The directories in a directory. Adds its other entries to `files`."""
     if hangs(place):
         return []
     try:
         with os.scandir(place) as entries:
-            return _directories_among(entries)
+            return _directories_among(entries, [] if files is None else files)
     except OSError:
         return []
 
 
-def _directories_among(entries: Iterable[os.DirEntry[str]]) -> list[Path]:
+def _directories_among(entries: Iterable[os.DirEntry[str]], files: list[str]) -> list[Path]:
     """Skips those that hang. Only symlinks cost a `stat`."""
     found = []
     for entry in entries:
         with suppress(OSError):
             if entry.is_symlink() or entry.is_dir():
                 deepest = f"{entry.path}/blobs" if REPO_FOLDER.match(entry.name) else entry.path
-                if not hangs(deepest) and entry.is_dir():
+                if hangs(deepest):
+                    continue
+                if entry.is_dir():
                     found.append(Path(entry))
+                    continue
+            files.append(entry.path)
     return sorted(found)
 
 
 def is_folder(path: Path) -> bool:
     """Whether a path leads to a directory that this user can reach."""
     return os.path.isdir(path)  # noqa: PTH112 - `Path.is_dir` raises without permission
+
+
+def is_in_cache(path: Path) -> bool:
+    """Whether a file is a blob in a cache. Clients replace such files, and never write into them."""
+    folder = path.parent
+    if folder.name == "blobs":
+        return REPO_FOLDER.match(folder.parent.name) is not None
+    return folder.parent.name == "blobs" and (folder.parent / SHARED_MARKER).exists()
 
 
 def repo_of(folder: str) -> HfRepo | None:

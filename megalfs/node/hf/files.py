@@ -48,7 +48,8 @@ from megalfs.node.pull.request import PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
 from megalfs.store.claim import has_partial, remove_overtaken
 from megalfs.store.files import real_path
-from megalfs.store.hf_found import is_foreign, is_in_cache, is_users_blob
+from megalfs.store.hf_found import is_foreign, is_users_blob
+from megalfs.store.hf_search import is_in_cache
 from megalfs.store.hf_unsynced import sync_marked
 from megalfs.store.link_file import link_file
 from megalfs.store.mounts import hangs, outages

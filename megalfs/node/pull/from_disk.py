@@ -18,7 +18,8 @@ from megalfs.node.threads import StopSignal
 from megalfs.store.batches import BLOBS_MAX
 from megalfs.store.files import map_os_errors, mode_with_x, real_path, refresh_attributes
 from megalfs.store.hf_cache import drop_link
-from megalfs.store.hf_found import is_in_cache, is_of_client, restore_name, take_up_found
+from megalfs.store.hf_found import is_of_client, restore_name, take_up_found
+from megalfs.store.hf_search import is_in_cache
 from megalfs.store.holdings import is_published_here
 from megalfs.store.index import Place
 from megalfs.store.ingest import take_up

@@ -37,10 +37,10 @@ from megalfs.store.claim import remove_overtaken
 from megalfs.store.files import exists, map_os_errors, real_path
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_directory import NOTES, HfDirectory, holds_file
-from megalfs.store.hf_found import is_in_cache, is_users_blob
+from megalfs.store.hf_found import is_users_blob
 from megalfs.store.hf_lists import record_list, recorded_list
 from megalfs.store.hf_notes import is_local_download
-from megalfs.store.hf_search import is_folder
+from megalfs.store.hf_search import is_folder, is_in_cache
 from megalfs.store.hf_unsynced import marked_in, recover
 from megalfs.store.ingest import publish_many, take_up
 from megalfs.store.key_log import key_log

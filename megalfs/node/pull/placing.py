@@ -22,7 +22,7 @@ from megalfs.node.pull.growing_prover import GrowingProver
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.stream import PlainPull
 from megalfs.node.threads import StopSignal
-from megalfs.store.hf_found import is_in_cache
+from megalfs.store.hf_search import is_in_cache
 from megalfs.store.hf_unsynced import mark_unsynced
 from megalfs.store.ingest import publish_many
 from megalfs.store.partial import Partial

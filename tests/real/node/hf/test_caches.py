@@ -154,11 +154,13 @@ def test_a_kept_model_survives_the_cache(tmp_path: Path, upstream: StandInHub) -
         machine.close()
 
 
-@pytest.mark.parametrize("version", ["2.x", "0.36", "0.23"])
+@pytest.mark.parametrize("version", ["2.x", "0.36", "0.23", "0.20"])
 def test_a_local_dir_is_kept_without_a_download(tmp_path: Path, upstream: StandInHub, version: str) -> None:
     home, copied = tmp_path / "ann", tmp_path / "disk" / "minilm"
+    has_notes = version != "0.20"
+    options = [] if has_notes else ["--local-dir-use-symlinks", "False"]
     hf_client(home, upstream.url, version).ok(
-        "hf", "download", "acme/minilm", "--local-dir", copied, HF_HUB_DISABLE_XET="1"
+        "hf", "download", "acme/minilm", "--local-dir", copied, *options, HF_HUB_DISABLE_XET="1"
     )
     sent, state = upstream.bytes_sent, state_of(copied)
     settings = {"HUB_UPSTREAM": upstream.url, "KEEP_DIR": tmp_path / "models", "HUB_CACHES": copied.parent}
@@ -166,7 +168,7 @@ def test_a_local_dir_is_kept_without_a_download(tmp_path: Path, upstream: StandI
         Megalfs(home, environ={f"MEGALFS_{name}": str(value) for name, value in settings.items()})
     ) as machine:
         machine.serve("node", "start", "--addr", "127.0.0.1:0")
-        assert f"minilm ({copied})" in machine.ok("ls").out
+        assert (f"minilm ({copied})" in machine.ok("ls").out) == has_notes
         place = Path(machine.ok("keep", "hf://acme/minilm").out.strip())
         assert (place / "model.safetensors").read_bytes() == WEIGHTS
         assert machine.run("rm", copied / "model.safetensors").code == 10

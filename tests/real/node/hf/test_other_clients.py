@@ -122,6 +122,15 @@ def test_llama_cpp_loads_from_a_neighbour_while_the_hub_is_away(
         assert set(llama("bob", new_node("bob", **cluster))) == {model}
 
 
+def test_the_cache_of_llama_cpp_supplies_a_node(
+    tmp_path: Path, upstream: StandInHub, new_node: NewNode, llama: Llama, model: bytes
+) -> None:
+    assert llama("bob", new_node("first"))
+    caches = ",".join(str(tmp_path / "bob/.cache" / each) for each in ("llama.cpp", "huggingface"))
+    assert llama("eve", new_node("ann", MEGALFS_HUB_CACHES=caches)) == [model]
+    assert upstream.bytes_sent == len(model)
+
+
 def test_llama_cpp_waits_for_late_bytes(
     upstream: StandInHub, new_node: NewNode, llama: Llama, model: bytes
 ) -> None:

@@ -1,0 +1,81 @@
+"""Guesses which file on this disk is a file of the Hub, where neither a note nor a symlink names its SHA-256.
+
+git, wget and huggingface_hub before 0.23 leave such files. A guess goes by name and size, and the file is hashed before
+it is used. Fine-tuned models share those names and sizes, so there is only one guess, and a wrong one is remembered.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.errors import MegalfsError
+from megalfs.store.files import real_path
+from megalfs.store.hf_notes import notes_of
+from megalfs.store.hf_search import is_in_cache
+from megalfs.store.key_log import key_log
+from megalfs.store.mounts import hangs
+from megalfs.store.path_marks import is_found, pulled_at
+
+if TYPE_CHECKING:
+    from megalfs.core.hf import HfFile, HfRepo
+    from megalfs.formats.ids import Oid
+    from megalfs.store.blobs import Store
+
+
+class Guesses:
+    """The guesses among the files of one search. Thread-safe; methods block."""
+
+    def __init__(self, store: Store, paths: Iterable[str] = ()) -> None:
+        self._store = store
+        self._wrong = key_log(store.root.host, "wrong-guesses-1.log")
+        self._by_name: dict[str, list[str]] = {}
+        for path in paths:
+            self._by_name.setdefault(path.rpartition("/")[2], []).append(path)
+
+    def guess(self, repo: HfRepo, file: HfFile) -> Path | None:
+        """The likeliest file. Among several, its path must have the model's name."""
+        of_llama_cpp = f"{repo.name}/{file.path}".replace("/", "_")  # builds that have their own cache
+        names = (file.path.rpartition("/")[2], of_llama_cpp)
+        alike = {
+            real_path(path): path
+            for name in names
+            for path in self._by_name.get(name, ())
+            if self._may_be(path, file)
+        }
+        model = repo.name.rpartition("/")[2].lower()
+        named = [real for real, path in alike.items() if model in path.lower()]
+        if not named and len(alike) != 1:
+            return None
+        # The shortest path tells `llama` from `llama-instruct`.
+        best = min(named or alike, key=lambda real: (len(alike[real]), real))
+        with suppress(MegalfsError, OSError):
+            return None if _key(file.oid, best) in self._wrong.read() else best
+        return None
+
+    def note_wrong(self, oid: Oid, path: Path) -> None:
+        """Keeps later processes from hashing a file again for this blob, until the file changes."""
+        with suppress(MegalfsError, OSError):
+            self._wrong.put(_key(oid, path), "1")
+
+    def _may_be(self, path: str, file: HfFile) -> bool:
+        """Whether a file has the right size, is the user's, and is not known to be another file."""
+        store = self._store
+        with suppress(MegalfsError, OSError):
+            if hangs(path) or (real := real_path(path)).stat().st_size != file.size:
+                return False
+            if is_in_cache(real) or any(notes_of(str(real))):
+                return False
+            if store.index.place_at(real) is None:
+                return pulled_at(store.root, real) is None  # a pull records its file after writing it
+            return is_found(store.root, real) and store.oid_at(real) in {None, file.oid}
+        return False
+
+
+def _key(oid: Oid | None, path: Path) -> str:
+    found = path.stat()
+    return hashlib.sha256(os.fsencode(f"{oid} {found.st_ino} {found.st_mtime_ns} {path}")).hexdigest()
