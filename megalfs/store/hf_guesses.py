@@ -40,12 +40,11 @@ class Guesses:
     def guess(self, repo: HfRepo, file: HfFile) -> Path | None:
         """The likeliest file. Among several, its path must have the model's name."""
         of_llama_cpp = f"{repo.name}/{file.path}".replace("/", "_")  # builds that have their own cache
-        names = (file.path.rpartition("/")[2], of_llama_cpp)
         alike = {
             real_path(path): path
-            for name in names
-            for path in self._by_name.get(name, ())
-            if self._may_be(path, file)
+            for end in (file.path, of_llama_cpp)
+            for path in self._by_name.get(end.rpartition("/")[2], ())
+            if path.endswith(f"/{end}") and self._may_be(path, file)
         }
         model = repo.name.rpartition("/")[2].lower()
         named = [real for real, path in alike.items() if model in path.lower()]
@@ -68,7 +67,9 @@ class Guesses:
         with suppress(MegalfsError, OSError):
             if hangs(path) or (real := real_path(path)).stat().st_size != file.size:
                 return False
-            if is_in_cache(real) or any(notes_of(str(real))):
+            if is_in_cache(real):  # huggingface_hub before 0.23 linked large files to its cache
+                return real.name == file.etag
+            if any(notes_of(str(real))):
                 return False
             if store.index.place_at(real) is None:
                 return pulled_at(store.root, real) is None  # a pull records its file after writing it

@@ -71,6 +71,23 @@ def test_the_name_of_the_model_decides(tmp_path: Path, hub: StandInHub, hashed: 
     assert (load(tmp_path, hub, "minilm"), hub.bytes_sent, hashed) == ([WEIGHTS], 0, ["MiniLM"])
 
 
+def test_folders_tell_equal_names_apart(tmp_path: Path, hub: StandInHub) -> None:
+    files = {f"high/{NAME}": WEIGHTS, f"low/{NAME}": TUNED}
+    hub.add("acme/minilm", files)
+    put(tmp_path, {f"minilm/{name}": content for name, content in files.items()})
+    settings = {"HF_ENDPOINT": hub.url, "MEGALFS_HUB_CACHES": str(tmp_path / "srv")}
+    with closing(Megalfs(tmp_path / "ann", environ=settings)) as ann:
+        paths = ann.ok("pull", "hf://acme/minilm").out.split()
+    assert ([Path(path).read_bytes() for path in paths], hub.bytes_sent) == ([WEIGHTS, TUNED], 0)
+
+
+def test_a_symlink_leads_to_another_cache(tmp_path: Path, hub: StandInHub) -> None:
+    snapshot = fill_cache(tmp_path / "former", "acme/minilm", hub.repositories["models/acme/minilm"])
+    (tmp_path / "srv").mkdir()
+    (tmp_path / "srv" / NAME).symlink_to((snapshot / NAME).resolve())
+    assert (load(tmp_path, hub, "minilm"), hub.bytes_sent) == ([WEIGHTS], 0)
+
+
 def test_checkpoints_are_not_hashed_in_vain(tmp_path: Path, hub: StandInHub, hashed: list[str]) -> None:
     put(tmp_path, {f"checkpoint-{step}/{NAME}": TUNED for step in range(2)})
     assert (load(tmp_path, hub, "minilm"), hashed) == ([WEIGHTS], [])
