@@ -65,7 +65,9 @@ class Guesses:
         """Whether a file has the right size, is the user's, and is not known to be another file."""
         store = self._store
         with suppress(MegalfsError, OSError):
-            if hangs(path) or (real := real_path(path)).stat().st_size != file.size:
+            if hangs(path) or not os.access(path, os.R_OK):
+                return False
+            if (real := real_path(path)).stat().st_size != file.size:
                 return False
             if is_in_cache(real):  # huggingface_hub before 0.23 linked large files to its cache
                 return real.name == file.etag
