@@ -71,11 +71,11 @@ class Guesses:
                 return False
             if is_in_cache(real):  # huggingface_hub before 0.23 linked large files to its cache
                 return real.name == file.etag
-            if any(notes_of(str(real))):
-                return False
             if store.index.place_at(real) is None:
-                return pulled_at(store.root, real) is None  # a pull records its file after writing it
-            return is_found(store.root, real) and store.oid_at(real) in {None, file.oid}
+                is_users = pulled_at(store.root, real) is None  # a pull records its file after writing it
+            else:
+                is_users = is_found(store.root, real)
+            return is_users and store.oid_at(real) in {None, file.oid} and not any(notes_of(str(real)))
         return False
 
 
