@@ -14,6 +14,7 @@ import logging
 import math
 import os
 import re
+import shlex
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -613,7 +614,8 @@ def check_ours(root: Root, paths: Iterable[Path]) -> None:
 
 def how_to_remove(path: Path) -> str:
     """A hint that names the command which removes a found file."""
-    folder = next((each.name for each in (path, *path.parents) if REPO_FOLDER.match(each.name)), "")
-    if (repo := repo_of(folder)) is None:
+    folder = next((each for each in (path, *path.parents) if REPO_FOLDER.match(each.name)), Path())
+    if (repo := repo_of(folder.name)) is None:
         return "hf cache rm removes models" if is_in_cache(path) else "rm removes it"
-    return f"hf cache rm {repo.kind.removesuffix('s')}/{repo.name} removes it"
+    where = "" if folder.parent.name == "hub" else f" --cache-dir {shlex.quote(str(folder.parent))}"
+    return f"hf cache rm {repo.kind.removesuffix('s')}/{repo.name}{where} removes it"

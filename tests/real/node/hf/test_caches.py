@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -103,7 +104,11 @@ def test_the_cache_of_transformers_4_is_found(tmp_path: Path, upstream: StandInH
         assert f"hf://acme/minilm ({tmp_path}/scratch/" in ann.ok("ls").out
         node = f"http://{ann.serve('node', 'start').address}"
         hf_client(tmp_path / "bob", node).ok("hf", "download", "acme/minilm")
-    assert (upstream.bytes_sent - sent < 1000, state_of(tmp_path / "scratch")) == (True, state)
+        assert (upstream.bytes_sent - sent < 1000, state_of(tmp_path / "scratch")) == (True, state)
+        (folder,) = tmp_path.glob("scratch/models--*")
+        hint = ann.run("rm", folder).err.partition("hint: ")[2].removesuffix(" removes it\n")
+    hf_client(client.home, upstream.url).ok(*shlex.split(hint), "--yes")
+    assert not folder.exists()
 
 
 def test_rm_refuses_a_local_dir_of_an_old_client(tmp_path: Path, upstream: StandInHub) -> None:
