@@ -12,6 +12,8 @@ from megalfs.cli.ui import count_text, list_text
 from megalfs.errors import NotFoundError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.store.blobs import Store
@@ -91,6 +93,15 @@ def _paths_of(store: Store, target: str) -> list[Path]:
     return list(blob.directories) or [place.path for place in blob.places]
 
 
+def _is_found_again(context: Context, files: Iterable[Path]) -> bool:
+    """Whether the notes of a `--local-dir` download in `hub_caches` name one of the files."""
+    from megalfs.store.files import real_path
+    from megalfs.store.hf_notes import notes_of
+
+    places = tuple(f"{real_path(place)}/" for place in context.settings().hub_caches)
+    return any(str(file).startswith(places) and any(notes_of(str(file))) for file in files)
+
+
 def _show(context: Context, result: Unpublished, copies: list[Path]) -> None:
     from megalfs.store.hf_found import how_to_remove
     from megalfs.store.hf_search import is_in_cache
@@ -108,6 +119,8 @@ def _show(context: Context, result: Unpublished, copies: list[Path]) -> None:
         ui.warn(f"the same bytes are still served from {list_text(list(map(str, copies)))}")
     if cached := next(filter(is_in_cache, result.files), None):
         ui.warn(f"a node finds this model in the Hub's cache again; {how_to_remove(cached)}")
+    elif _is_found_again(context, result.files):
+        ui.warn("a node finds this download in hub_caches again; move it, or change that setting")
     for parent in result.parents:
         command = f"megalfs publish {shlex.quote(str(parent))}"
         ui.note(f"the link of {parent.name} still lists it; for a link without it, type: {command}")

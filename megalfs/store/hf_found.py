@@ -310,6 +310,8 @@ class FoundModels:
 
     def _usable(self, oid: Oid, found: FoundFile) -> tuple[Path, Stamp] | None:
         path = real_path(found.path)
+        if (oid, path) in self._guessed and self._guesses.is_unpublished(path):
+            return None
         with suppress(OSError):
             stamp, (rejected, until) = Stamp.of(path.stat()), self._rejected.get((oid, path), (None, 0.0))
             if path.is_file() and (stamp != rejected or time.monotonic() >= until):

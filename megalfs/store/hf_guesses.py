@@ -19,7 +19,7 @@ from megalfs.store.hf_notes import notes_of
 from megalfs.store.hf_search import is_in_cache
 from megalfs.store.key_log import key_log
 from megalfs.store.mounts import hangs
-from megalfs.store.path_marks import is_found, pulled_at
+from megalfs.store.path_marks import is_found, pulled_at, unpublished_paths
 
 if TYPE_CHECKING:
     from megalfs.core.hf import HfFile, HfRepo
@@ -60,6 +60,12 @@ class Guesses:
         """Keeps later processes from hashing a file again for this blob, until the file changes."""
         with suppress(MegalfsError, OSError):
             self._wrong.put(_key(oid, path), "1")
+
+    def is_unpublished(self, path: Path) -> bool:
+        """Whether the user has unpublished a file or one of its directories. True if that cannot be read."""
+        with suppress(MegalfsError):
+            return not unpublished_paths(self._store.root).isdisjoint(map(str, (path, *path.parents)))
+        return True
 
     def _may_be(self, path: str, file: HfFile) -> bool:
         """Whether a file has the right size, is the user's, and is not known to be another file."""

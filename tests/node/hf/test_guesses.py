@@ -143,6 +143,32 @@ def test_strangers_get_a_guessed_file_only_if_it_is_public(
     assert hub.bytes_sent == 0
 
 
+def test_an_unpublished_file_is_not_served_again(tmp_path: Path, hub: StandInHub) -> None:
+    put(tmp_path, {f"minilm/{NAME}": WEIGHTS})
+
+    async def run(ann: Megalfs) -> None:
+        async with (
+            hub_node(tmp_path / "stranger") as stranger,
+            hub_node(tmp_path, hub.url, hub_caches=(str(tmp_path / "srv"),)) as node,
+        ):
+            await get(node, f"/acme/minilm/resolve/main/{NAME}")
+            assert await has(stranger, node, WEIGHTS)
+            await asyncio.to_thread(ann.ok, "unpublish", tmp_path / "srv/minilm")
+            assert not await has(stranger, node, WEIGHTS)
+
+    with closing(Megalfs(tmp_path / "ann", root=tmp_path / "root")) as ann:
+        asyncio.run(run(ann))
+
+
+def test_unpublish_warns_of_a_download_that_notes_reveal(tmp_path: Path, hub: StandInHub) -> None:
+    fill_directory(place := tmp_path / "srv/minilm", hub.repositories["models/acme/minilm"])
+    with closing(Megalfs(tmp_path / "ann")) as ann:
+        for named in (tmp_path / "other", place.parent):
+            ann.ok("publish", place)
+            ann.environ["MEGALFS_HUB_CACHES"] = str(named)
+            assert ("in hub_caches again" in ann.ok("unpublish", place).err) == (named == place.parent)
+
+
 def test_a_pulled_directory_stays_replaceable_by_all_machines(tmp_path: Path, hub: StandInHub) -> None:
     settings = {"HF_ENDPOINT": hub.url, "MEGALFS_HUB_CACHES": str(tmp_path / "srv")}
     place = tmp_path / "srv/minilm"
