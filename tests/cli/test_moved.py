@@ -275,9 +275,10 @@ def test_a_node_keeps_models_behind_a_symlink(ann, hub, moved_before):
         node.stop()
     assert are_whole(ann) == [True, True]
     assert len(inodes) == 1 or _reflink(node.out_path, ann.directory / "probe")
-    ann.serve("node", "start", "--addr", "127.0.0.1:0")
+    node = ann.serve("node", "start", "--addr", "127.0.0.1:0")
     ann.ok("drop", *names)
     wait_until(lambda: ".versions" not in ann.ok("ls", "--json").out, "the files are forgotten")
+    node.stop()  # it may still be removing empty directories
     assert read(directory) == {}
 
 
