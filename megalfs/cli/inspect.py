@@ -277,7 +277,7 @@ def _gc(context: Context) -> int:
         if not is_dry:
             sweep_pulled(store.root)
             sweep_lists(store.root.path)
-    for place in context.hub_caches():
+    for place in context.hub_caches().searched:
         for path in left_in(place):
             with suppress(OSError):  # a sticky directory protects another user's link, or the disk fails
                 report.remove(path)

@@ -46,7 +46,7 @@ _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _OF_FILE_MANAGER = re.compile(r"\._.*|\.DS_Store|Thumbs\.db|desktop\.ini")
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})", re.ASCII)
 _TRUE = frozenset({"1", "ON", "YES", "TRUE"})  # ENV_VARS_TRUE_VALUES of huggingface_hub/constants.py
-# Libraries that pass their own cache to the client, or have their own client.
+# The variables in which libraries name a cache of their own.
 _OTHER_CACHES = (
     "TRANSFORMERS_CACHE",  # transformers 4, which also reads the next two
     "PYTORCH_TRANSFORMERS_CACHE",

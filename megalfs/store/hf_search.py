@@ -52,9 +52,6 @@ class Places(Struct, frozen=True):
         """A user's caches, and the directories of the setting."""
         return cls([cache.directory, *map(Path, hub_caches)], cache.others)
 
-    def __iter__(self) -> Iterator[Path]:
-        return iter(dict.fromkeys((*self.searched, *self.caches)))
-
 
 class FoundFile(Struct, frozen=True):
     """A large file, and the directory of its model."""
@@ -98,7 +95,7 @@ def _stats(paths: Iterable[Path]) -> list[os.stat_result]:
 
 
 class Unhashed(Struct):
-    """Collects the files that a search passes, and whose SHA-256 it does not learn."""
+    """The files of a search whose SHA-256 is unknown."""
 
     small: dict[str, list[Path]] = {}  # the files of `--local-dir` downloads, by git id
     unnamed: list[str] = []  # the paths of files that may lack a note, a list and a symlink
@@ -121,7 +118,7 @@ def candidate_folders(places: Places, unhashed: Unhashed | None = None) -> dict[
 
 
 def _downloads_below(place: Path, directories: Iterable[Path], files: list[str]) -> Iterator[Path]:
-    """The `--local-dir` downloads below the directories of a place, nearest first. The search is bounded."""
+    """The `--local-dir` downloads below the directories of a place, nearest first. Adds each file to `files`."""
     waiting, left = deque((each, 1) for each in directories), SEARCH_ENTRIES_MAX
     seen = {(each.st_dev, each.st_ino) for each in _stats([place])}
     while waiting:
