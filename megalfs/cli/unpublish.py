@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command, bucket
 from megalfs.cli.ui import count_text, list_text
-from megalfs.errors import NotFoundError
+from megalfs.errors import ConfigError, NotFoundError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -98,7 +98,10 @@ def _is_found_again(context: Context, files: Iterable[Path]) -> bool:
     from megalfs.store.files import real_path
     from megalfs.store.hf_notes import notes_of
 
-    places = tuple(f"{real_path(place)}/" for place in context.settings().hub_caches)
+    try:
+        places = tuple(f"{real_path(place)}/" for place in context.settings().hub_caches)
+    except ConfigError:  # a typo in the settings must not keep files served
+        return False
     return any(str(file).startswith(places) and any(notes_of(str(file))) for file in files)
 
 

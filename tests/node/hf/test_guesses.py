@@ -169,6 +169,15 @@ def test_unpublish_warns_of_a_download_that_notes_reveal(tmp_path: Path, hub: St
             assert ("in hub_caches again" in ann.ok("unpublish", place).err) == (named == place.parent)
 
 
+def test_unpublish_needs_no_valid_settings(tmp_path: Path) -> None:
+    put(tmp_path, {"a": b"1", "b": b"2"})
+    paths = sorted(tmp_path.glob("srv/*"))
+    with closing(Megalfs(tmp_path / "ann")) as ann:
+        ann.ok("publish", *paths)
+        ann.environ["MEGALFS_LINK"] = "no such mode"
+        assert ann.ok("unpublish", *paths).out.split() == list(map(str, paths))
+
+
 def test_a_pulled_directory_stays_replaceable_by_all_machines(tmp_path: Path, hub: StandInHub) -> None:
     settings = {"HF_ENDPOINT": hub.url, "MEGALFS_HUB_CACHES": str(tmp_path / "srv")}
     place = tmp_path / "srv/minilm"
