@@ -138,6 +138,7 @@ def test_processes_are_started_in_one_place(modules: list[Module]) -> None:
             "git/lfs_agent.py",
             "git/lfs_agent_login.py",
             "node/hf/login.py",  # it runs only `hf`
+            "store/quota.py",  # it runs only `quota`
         }:
             assert "subprocess" not in {name for _, name in imports}, path
 

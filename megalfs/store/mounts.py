@@ -142,7 +142,20 @@ class _Table:
 def _listed() -> Iterator[tuple[str, str]]:
     line = rf"(?m)^[^ ]* ([^ ]+) ((?:{_KINDS})(?:\.[^ ]+)?) "
     for path, kind in re.findall(line, os.fsdecode(MOUNTS.read_bytes())):
-        yield re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path), kind
+        yield _unescaped(path), kind
+
+
+def _unescaped(path: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path)
+
+
+def first_mount(device: int) -> str | None:
+    """The place where a device was mounted first. Bind mounts come later."""
+    line = rf"(?m)^[0-9]+ [0-9]+ {os.major(device)}:{os.minor(device)} [^ ]+ ([^ ]+) "
+    with suppress(OSError):
+        if found := re.search(line, os.fsdecode(Path("/proc/self/mountinfo").read_bytes())):
+            return _unescaped(found[1])
+    return None
 
 
 class _Thread(threading.local):

@@ -262,15 +262,18 @@ def test_a_deleted_file_is_sent_no_further(hosts, home, megalfs):
 
 
 @contextmanager
-def small_quota(directory):
-    """Makes a directory with a quota of 2 MiB. On NFS, `write` succeeds beyond it, and only a later call fails."""
+def small_quota(directory, hard_mib=2, soft_mib=0):
+    """Makes a directory with a group's quota, and yields the group.
+
+    On NFS, `write` succeeds beyond the quota, and only a later call fails.
+    """
     directory.mkdir(parents=True)
     os.chown(directory, USER, group := 10_000 + directory.stat().st_ino)
     directory.chmod(0o2777)
-    setquota = f"setquota -g {group} 0 {{}} 0 0 $NFS_EXPORT"
-    subprocess.run(["sh", "-c", setquota.format(2048)], check=True)
-    yield
-    subprocess.run(["sh", "-c", setquota.format(0)], check=True)
+    setquota = f"setquota -g {group} {{}}M {{}}M 0 0 $NFS_EXPORT"
+    subprocess.run(["sh", "-c", setquota.format(soft_mib, hard_mib)], check=True)
+    yield group
+    subprocess.run(["sh", "-c", setquota.format(0, 0)], check=True)
 
 
 @pytest.mark.parametrize("durable", ["true", "false"])
@@ -305,6 +308,21 @@ def test_a_node_with_a_full_quota_passes_a_model_through(hosts, home, hub, megal
             assert sha256((got / "model.safetensors").read_bytes()).digest() == sha256(LARGE).digest()
         assert "quota" in node.err
         assert not list((home / FOLDER).glob("blobs/[!.]*"))
+
+
+@pytest.mark.parametrize(
+    ("options", "hard_mib", "soft_mib", "is_stored"),
+    [("", 50, 0, False), ("", 80, 0, True), ("--local-dir", 50, 0, False), ("--local-dir", 80, 50, False)],
+)
+def test_a_node_leaves_the_quota_to_its_client(hosts, home, hub, options, hard_mib, soft_mib, is_stored):
+    hub.add(MODEL, {"model.safetensors": LARGE})
+    with small_quota(home / FOLDER, hard_mib, soft_mib) as group:
+        (one := hosts[0]).prefix += ["setpriv", "--groups", str(group)]
+        node = one.node()
+        options = options and f"{options} {home / FOLDER}/out"
+        place = one.hf(f"download {MODEL} --quiet {options}", f"http://{node.address}").strip()
+        assert one.sh(f"sha256sum {place}/model.safetensors").startswith(sha256(LARGE).hexdigest())
+        assert ("has no room for both" in node.err) != is_stored
 
 
 def test_a_loaded_model_is_removed_from_the_cache(hosts, home, hub, megalfs):

@@ -21,17 +21,19 @@ from megalfs.node.hf.snapshots import show_new
 from megalfs.node.pull.in_memory import UNWRITTEN_BYTES_MAX, MemoryPull, WriteQueue
 from megalfs.node.pull.request import Located
 from megalfs.store.blobs import HashedFile
+from megalfs.store.files import map_os_errors
 from megalfs.store.ingest import hash_path
 from megalfs.store.partial import RESERVE_BYTES
 from megalfs.store.path_marks import note_writing
 from megalfs.store.write_group import NewFile, record_group, write_group
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
     from megalfs.core.hf import HfRepo
     from megalfs.formats.ids import Oid
+    from megalfs.node.hf.room import ClientRoom
     from megalfs.node.hf.wanted import WantedFile
     from megalfs.node.node import PeerNode
     from megalfs.store.hf_cache import HfCache
@@ -45,10 +47,11 @@ FETCHING_MAX = 32  # each file takes up to 4 MiB of memory
 class DataSetFiles:
     """One for each node. Owned by the event loop, except for methods that block."""
 
-    def __init__(self, node: PeerNode, cache: HfCache, found: FoundModels) -> None:
+    def __init__(self, node: PeerNode, cache: HfCache, found: FoundModels, room: ClientRoom) -> None:
         self._node = node
         self._cache = cache
         self._found = found
+        self._room = room
         self._pull = MemoryPull(node)
         self._queue = WriteQueue(self._store)
         self._pending: dict[Oid, asyncio.Task[bytes | None]] = {}  # until the file is stored
@@ -149,16 +152,26 @@ class DataSetFiles:
             is_blob = os.path.lexists(file.target)  # a client without symlinks has moved it to the snapshot
             copy = file.target if is_blob else self._cache.stray(wanted.repo, wanted.commit.id, wanted.file)
             if copy is None:
-                missing.append(file)
+                missing.append((wanted, file))
                 continue
             with suppress(MegalfsError):  # a symlink is left to the scan of the cache
                 manifest, stamp = hash_path(copy, None, None)
                 if manifest.oid == file.oid:
                     copies.append(HashedFile(str(copy), manifest, stamp))
-        written, errors = write_group(store, missing, durable=False)
+        written, errors = write_group(store, list(self._with_room(missing)), durable=False)
         record_group(store, copies + written, syncs=self._node.settings.durable)
         if errors:
             raise next(iter(errors.values()))
+
+    def _with_room(self, group: list[tuple[WantedFile, NewFile]]) -> Iterator[NewFile]:
+        """The files that leave enough room for their clients. Blocks."""
+        by_commit: dict[tuple[Path, str], list[tuple[WantedFile, NewFile]]] = {}
+        for wanted, file in group:
+            by_commit.setdefault((file.target.parent, wanted.commit.id), []).append((wanted, file))
+        for (blobs, _), files in by_commit.items():
+            with map_os_errors(f"cannot use {str(blobs)!r}"):
+                if self._room.allows_small([wanted for wanted, _ in files], blobs):
+                    yield from (file for _, file in files)
 
     def _show(self, requested: list[WantedFile]) -> None:
         """Links stored files into their snapshots. Blocks."""

@@ -35,7 +35,6 @@ from megalfs.node.hf.joined import JoinedPull
 from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.hf.others import Others
 from megalfs.node.hf.passing import Passing
-from megalfs.node.hf.room import ClientRoom, Space
 from megalfs.node.hf.snapshots import show_new
 from megalfs.node.hf.spoiled import SpoiledFiles
 from megalfs.node.hf.stream import HubStream
@@ -60,6 +59,7 @@ from megalfs.store.stamp import Stamp
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from megalfs.node.hf.room import ClientRoom, Space
     from megalfs.node.node import PeerNode
     from megalfs.store.hf_cache import HfCache
     from megalfs.store.hf_found import FoundModels
@@ -110,7 +110,9 @@ class _Download(Struct, eq=False):
 class HubFiles:
     """One for each node. Owned by the event loop, except for methods that block."""
 
-    def __init__(self, node: PeerNode, cache: HfCache, found: FoundModels, others: Others) -> None:
+    def __init__(
+        self, node: PeerNode, cache: HfCache, found: FoundModels, others: Others, room: ClientRoom
+    ) -> None:
         self._node = node
         self._others = others
         self._cache = cache
@@ -122,7 +124,7 @@ class HubFiles:
         self._unsynced: set[Path] = set()  # the blobs of downloads
         self._tasks = Tasks()
         self._passing = Passing(node)
-        self._room = ClientRoom(cache)
+        self._room = room
         self._stop = StopSignal()
 
     async def held(self, wanted: WantedFile) -> OpenBlob | None:
@@ -489,7 +491,7 @@ class HubFiles:
 
     def _check_room(self, wanted: WantedFile, space: Space) -> None:
         """Raises SpaceError if the node's copy would take the room that the client needs for its own."""
-        if not self._room.allows(wanted, space, {oid: each.size for oid, each in self._coming.items()}):
+        if not self._room.allows(wanted, space, {str(oid): each.size for oid, each in self._coming.items()}):
             with contextlib.suppress(TemporaryError):  # without the Hub, nothing could be passed through
                 wanted.hub.check_here()
                 raise SpaceError(

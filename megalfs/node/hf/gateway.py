@@ -65,6 +65,7 @@ from megalfs.node.hf.llama_cpp import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.range_reads import RangeReads, joins_ranges, reads_parts
+from megalfs.node.hf.room import ClientRoom
 from megalfs.node.hf.snapshots import show_new
 from megalfs.node.hf.spoiled import accepted_ranges, drop_unfinished, keeps_all_bytes, may_append_whole_file
 from megalfs.node.hf.unlisted import OF_THE_DISK, describe, has_moved, is_verdict
@@ -119,9 +120,10 @@ class HubGateway:
         self._others.serve()
         self._answers = HubAnswers(self._others)
         self._outage = self._answers.outage
-        self._files = HubFiles(node, cache, found, self._others)
+        self._room = ClientRoom(cache)
+        self._files = HubFiles(node, cache, found, self._others, self._room)
         self._ranges = RangeReads(node, self._files)
-        self._data_sets = DataSetFiles(node, cache, found)
+        self._data_sets = DataSetFiles(node, cache, found, self._room)
         self._lists = FileLists(found)
         self._recalled: dict[object, tuple[float, _Listing]] = {}  # by commit and client, with its expiry
         self._xet = XetReads(node, self._files, self._hub_for, self._check_access, self._others.is_closed)
@@ -708,9 +710,11 @@ class HubGateway:
         cache, repo, commit, file = self._cache, wanted.repo, wanted.commit.id, wanted.file
         with suppress(MegalfsError, OSError):
             if cache.find(repo, commit, file) is None and not cache.has_bytes(repo, file):
-                durable = self._node.settings.durable and not wanted.is_of_many
-                write_atomic(cache.make_blob(repo, file), content, mode=0o644, durable=durable)
-                show_new(self._node.store, cache, wanted)
+                blob = cache.make_blob(repo, file)
+                if self._room.allows_small([wanted], blob.parent):
+                    durable = self._node.settings.durable and not wanted.is_of_many
+                    write_atomic(blob, content, mode=0o644, durable=durable)
+                    show_new(self._node.store, cache, wanted)
         return content
 
 

@@ -59,6 +59,23 @@ def test_a_model_that_fits_only_once_reaches_a_local_dir(ann, hub, disk, wanted,
     assert hub.bytes_sent == sum(map(len, wanted.values()))
 
 
+def test_shards_that_fit_only_once_are_picked_from_a_long_list(ann, hub, disk):
+    hub.add("acme/model", SHARDS | {f"notes/{each}.txt": b"%d" % each for each in range(2100)})
+    download(ann, "--include", "*.safetensors", "--local-dir", disk / "out")
+    assert {name: (disk / "out" / name).read_bytes() for name in SHARDS} == SHARDS
+
+
+@pytest.mark.parametrize("suffix", ["bin", "json"], ids=["in LFS", "in git"])
+def test_a_data_set_that_fits_only_once_reaches_a_local_dir(ann, hub, disk, suffix):
+    """The node stores some of the files, and leaves the rest of the disk to the client."""
+    subprocess.run(["mount", "-o", "remount,size=560m", disk], check=True)
+    hub.add("acme/model", files := weights(f"data/{{}}.{suffix}", 120, 3_000_000))
+    node = download(ann, "--local-dir", disk / "out")
+    assert all((disk / "out" / name).read_bytes() == content for name, content in files.items())
+    assert 0 < len(list(disk.glob("hub/*/blobs/*"))) < len(files) / 2
+    assert (node.err.count("cannot store the small files"), hub.bytes_sent) == (1, 360_000_000)
+
+
 def test_a_client_in_the_nodes_cache_gets_no_room_for_unwanted_files(ann, hub, disk):
     hub.add("acme/model", SHARDS | {"unwanted.bin": bytes(3_000_000)})
     options = "--include", "*.safetensors", "--max-workers", "1"
