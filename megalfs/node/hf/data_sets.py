@@ -170,7 +170,7 @@ class DataSetFiles:
             by_commit.setdefault((file.target.parent, wanted.commit.id), []).append((wanted, file))
         for (blobs, _), files in by_commit.items():
             with map_os_errors(f"cannot use {str(blobs)!r}"):
-                if self._room.allows_small([wanted for wanted, _ in files], blobs):
+                if self._room.admits_small([wanted for wanted, _ in files], blobs):
                     yield from (file for _, file in files)
 
     def _show(self, requested: list[WantedFile]) -> None:

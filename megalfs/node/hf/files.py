@@ -491,7 +491,7 @@ class HubFiles:
 
     def _check_room(self, wanted: WantedFile, space: Space) -> None:
         """Raises SpaceError if the node's copy would take the room that the client needs for its own."""
-        if not self._room.allows(wanted, space, {str(oid): each.size for oid, each in self._coming.items()}):
+        if not self._room.admits(wanted, space, {str(oid): each.size for oid, each in self._coming.items()}):
             with contextlib.suppress(TemporaryError):  # without the Hub, nothing could be passed through
                 wanted.hub.check_here()
                 raise SpaceError(

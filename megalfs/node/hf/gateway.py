@@ -711,7 +711,7 @@ class HubGateway:
         with suppress(MegalfsError, OSError):
             if cache.find(repo, commit, file) is None and not cache.has_bytes(repo, file):
                 blob = cache.make_blob(repo, file)
-                if self._room.allows_small([wanted], blob.parent):
+                if self._room.admits_small([wanted], blob.parent):
                     durable = self._node.settings.durable and not wanted.is_of_many
                     write_atomic(blob, content, mode=0o644, durable=durable)
                     show_new(self._node.store, cache, wanted)

@@ -2,7 +2,8 @@
 
 A client in the node's cache has a second copy of a file only until that file is whole. Any other client keeps its
 copies, as with `--local-dir`, and may write them to the same disk. The node does not know which further files a client
-wants. So it guesses, and leaves room for each guess that fits the disk at all.
+wants. So it guesses, and leaves room for each guess that fits the disk at all. A guess is a series of shards. For a
+client outside the cache, the usual patterns of `--include` that match the file are guesses too.
 """
 
 from __future__ import annotations
@@ -10,15 +11,17 @@ from __future__ import annotations
 import logging
 import os
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from string import ascii_letters
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from megalfs.core.hf import series_of
-from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
+from megalfs.node.pull.in_memory import FILE_BYTES_MAX
 from megalfs.store.claim import PART_SUFFIX
 from megalfs.store.hf_cache import unlinked_in
 from megalfs.store.quota import Quotas, Room
@@ -26,7 +29,7 @@ from megalfs.store.quota import Quotas, Room
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from megalfs.core.hf import HfRepo
+    from megalfs.core.hf import HfFile, HfRepo
     from megalfs.node.hf.wanted import WantedFile
     from megalfs.store.hf_cache import HfCache
 
@@ -35,7 +38,46 @@ log = logging.getLogger(__name__)
 FILE_BYTES = 8 << 10  # a file's last block, and the client's note
 UNWRITTEN_BYTES_MAX = 160 << 20  # of small files that only the node or only its client has written
 QUOTA_S = 0.5  # small files reuse the answer about a quota this long
-FLOOR_SHARE, FLOOR_S_MAX = 50, 10.0  # a floor holds for this multiple of the time that it took
+REUSE_SHARE, REUSE_S_MAX = 50, 10.0  # a count of missing files is reused for this multiple of its time
+
+
+class Missing:
+    """The files of a commit that the cache lacks, with their total for each guess.
+
+    Attributes:
+        margin_bytes: how far those totals may be off for a client outside the cache.
+    """
+
+    def __init__(self, files: Iterable[HfFile] = (), *, is_of_many: bool = False) -> None:
+        self._files = {file.etag: file for file in files}
+        self._totals: Counter[str | None] = Counter()
+        kinds: Counter[tuple[str, str]] = Counter()
+        small_bytes = 0
+        for file in self._files.values():
+            kinds[_kind(file.path)] += file.size
+            if "-of-" in file.path and (series := series_of(file.path)) is not None:
+                self._totals[series] += file.size
+            if file.oid is None or (is_of_many and file.size <= FILE_BYTES_MAX):
+                small_bytes += file.size
+        for kind, size in kinds.items():
+            self._totals.update(dict.fromkeys(_patterns(*kind), size))
+        self.margin_bytes = min(small_bytes, UNWRITTEN_BYTES_MAX) + FILE_BYTES * len(self._files)
+
+    def __bool__(self) -> bool:
+        return bool(self._files)
+
+    def rest(self, guess: str | None, *, plus: Collection[str], minus: Collection[str]) -> int:
+        """The bytes of a guess. `plus` and `minus` are the ETags of files to add and to leave out."""
+        rest = self._totals[guess]
+        for file in filter(None, map(self._files.get, {*plus, *minus})):
+            rest -= file.size if guess in _guesses(file.path) else 0
+            rest += 0 if file.etag in minus else file.size
+        return rest
+
+    def remove(self, etag: str) -> None:
+        """Counts a file as stored."""
+        if (file := self._files.pop(etag, None)) is not None:
+            self._totals.subtract(dict.fromkeys(_guesses(file.path), file.size))
 
 
 class Space(Struct, frozen=True):
@@ -43,19 +85,19 @@ class Space(Struct, frozen=True):
 
     Attributes:
         room: it includes the partial that the download would resume.
-        guesses: sets of missing files that the client may want, with their sizes by ETag.
-        unfinished_bytes: the bytes that unfinished copies take already. None if the client writes them elsewhere.
-        margin_bytes: what the client may need beyond the sizes of a guess.
+        missing: empty if the whole commit fits twice.
+        begun_etags: the files that clients are writing in the cache. Empty if this client writes elsewhere.
+        unfinished_bytes: the bytes that the unfinished copies of those files take already.
     """
 
     room: Room
-    guesses: Sequence[Mapping[str, int]] = ()
-    unfinished_bytes: int | None = 0
-    margin_bytes: int = 0
+    missing: Missing
+    begun_etags: Collection[str] = ()
+    unfinished_bytes: int = 0
 
 
 class ClientRoom:
-    """One for each node. Thread-safe; all methods but `allows` block."""
+    """One for each node. Thread-safe; all methods but `admits` block."""
 
     def __init__(self, cache: HfCache) -> None:
         self._cache = cache
@@ -63,94 +105,83 @@ class ClientRoom:
         # The free bytes that a commit needed when it was refused. The cache never shows the files that were passed to
         # a client elsewhere, so later guesses count them again, and may seem not to fit at all.
         self._needed: dict[tuple[HfRepo, str], int] = {}
-        # A data set's list is too long to read for each file. A floor is a number of free bytes that suffices for
-        # all guesses of a commit and a series of shards. Each has the time at which it expires.
-        self._floors: dict[tuple[HfRepo, str, str | None], tuple[int, float]] = {}
+        self._counts: dict[tuple[HfRepo, str], tuple[Missing, float]] = {}  # each with its expiry
 
     def measure(self, wanted: WantedFile, blobs: Path, coming_bytes: int) -> Space:
         """Looks at the disk of a model's `blobs` directory."""
         room = self._quotas.room(blobs)
-        if self._is_ample(wanted, room, coming_bytes):
-            return Space(room)
-        names = _names_in(blobs)
-        unfinished = {name for name in names if name.endswith((".incomplete", PART_SUFFIX))}
+        if not (missing := self._missing(wanted, blobs, room.soft - 2 * coming_bytes)):
+            return Space(room, missing)
+        unfinished = {name for name in _names_in(blobs) if name.endswith((".incomplete", PART_SUFFIX))}
         own = {name for name in unfinished if name.startswith(f".{wanted.file.etag}.")}
-        room = room.plus(_taken(blobs, own))
-        begun_etags = {name.partition(".")[0] for name in unfinished}
+        room, begun_etags = room.plus(_taken(blobs, own)), {name.partition(".")[0] for name in unfinished}
         if wanted.file.etag not in begun_etags:
-            return self._elsewhere(wanted, room, blobs)
-        likely = self._guess(wanted, room, names, begun_etags).guesses[:1]
-        return Space(room, likely, unfinished_bytes=_taken(blobs, unfinished - own))
+            return Space(room, missing)
+        return Space(room, missing, begun_etags, _taken(blobs, unfinished - own))
 
-    def allows(self, wanted: WantedFile, space: Space, coming: Mapping[str, int]) -> bool:
+    def admits(self, wanted: WantedFile, space: Space, coming: Mapping[str, int]) -> bool:
         """Whether the node may store a file, beside its running downloads with their sizes by ETag."""
-        size, commit = wanted.file.size, (wanted.repo, wanted.commit.id)
-        needed, room = 2 * (size + sum(coming.values())), space.room.plus(space.unfinished_bytes or 0)
-        if space.unfinished_bytes is None and room.soft < self._needed.get(commit, 0):
+        file, commit, is_elsewhere = wanted.file, (wanted.repo, wanted.commit.id), not space.begun_etags
+        needed, room = 2 * (file.size + sum(coming.values())), space.room.plus(space.unfinished_bytes)
+        if is_elsewhere and room.soft < self._needed.get(commit, 0):
             return False
-        for files in space.guesses:
-            rest = sum(files.values()) - sum(files.get(etag, 0) for etag in {wanted.file.etag, *coming})
-            if rest and rest + size <= room.hard and room.soft < rest + needed + space.margin_bytes:
-                if space.unfinished_bytes is None:
-                    self._needed[commit] = rest + needed + space.margin_bytes
+        margin, etags = space.missing.margin_bytes if is_elsewhere else 0, {file.etag, *coming}
+        for guess in _guesses(file.path) if is_elsewhere else [series_of(file.path)]:
+            rest = space.missing.rest(guess, plus=space.begun_etags, minus=etags)
+            if rest and rest + file.size - margin <= room.hard and room.soft < rest + needed + margin:
+                if is_elsewhere:
+                    self._needed[commit] = rest + needed + margin
                 return False
-        return space.room.soft >= needed
+        if space.room.soft < needed:
+            return False
+        for etag in etags:
+            space.missing.remove(etag)
+        return True
 
-    def allows_small(self, files: Sequence[WantedFile], blobs: Path) -> bool:
+    def admits_small(self, files: Sequence[WantedFile], blobs: Path) -> bool:
         """Whether the node may store files of one commit from memory. Their clients may write them elsewhere."""
         wanted, coming = files[0], {each.file.etag: each.file.size for each in files[1:]}
         room = self._quotas.room(blobs, age_s_max=QUOTA_S)
-        is_ample = self._is_ample(wanted, room, sum(coming.values()))
-        if self.allows(wanted, Space(room) if is_ample else self._elsewhere(wanted, room, blobs), coming):
-            return True
-        _warn_of_small(wanted.repo, self._cache.directory)
-        return False
+        if not (
+            is_admitted := self.admits(wanted, Space(room, self._missing(wanted, blobs, room.soft)), coming)
+        ):
+            _warn_of_small(wanted.repo, self._cache.directory)
+        return is_admitted
 
-    def _is_ample(self, wanted: WantedFile, room: Room, coming_bytes: int) -> bool:
-        """Whether no guess is needed."""
-        floor, until = self._floors.get(_floor_key(wanted), (0, 0.0))
-        if (began := time.monotonic()) >= until:
-            floor = 2 * sum(file.size + FILE_BYTES for file in wanted.listed)
-            self._keep_floor(wanted, floor, began)
-        needed = self._needed.get((wanted.repo, wanted.commit.id), 0)
-        return room.soft >= max(needed, floor + 2 * (wanted.file.size + coming_bytes))
-
-    def _keep_floor(self, wanted: WantedFile, floor: int, began: float) -> None:
-        if len(wanted.listed) >= FILES_MIN:
-            now = time.monotonic()
-            floors = {key: each for key, each in self._floors.items() if now < each[1]}
-            floors[_floor_key(wanted)] = floor, now + min(FLOOR_SHARE * (now - began), FLOOR_S_MAX)
-            self._floors = floors
-
-    def _elsewhere(self, wanted: WantedFile, room: Room, blobs: Path) -> Space:
-        """The space for a client that does not write to the cache."""
-        if room.soft < self._needed.get((wanted.repo, wanted.commit.id), 0):
-            return Space(room, unfinished_bytes=None)
-        return self._guess(wanted, room, _names_in(blobs))
-
-    def _guess(
-        self, wanted: WantedFile, room: Room, names: Collection[str], begun_etags: Collection[str] = ()
-    ) -> Space:
-        """Guesses the begun files with the other shards of the wanted one, and then all missing files."""
-        began, series = time.monotonic(), series_of(wanted.file.path)
-        snapshot = self._cache.snapshot(wanted.repo, wanted.commit.id)
-        unlinked = {str(each.path).removeprefix(f"{snapshot}/") for each in unlinked_in(snapshot.parents[1])}
-        likely, missing, small_bytes = {}, {}, 0
-        for file in wanted.listed:
-            if (etag := file.etag) not in names and file.path not in unlinked:
-                missing[etag] = file.size
-                if etag in begun_etags or (series is not None and series_of(file.path) == series):
-                    likely[etag] = file.size
-                if file.oid is None or (wanted.is_of_many and file.size <= FILE_BYTES_MAX):
-                    small_bytes += file.size
-        margin = min(small_bytes, UNWRITTEN_BYTES_MAX) + FILE_BYTES * len(missing)
-        fitting = [size for each in (likely, missing) if (size := sum(each.values())) <= room.hard]
-        self._keep_floor(wanted, max(fitting, default=0) + margin, began)
-        return Space(room, (likely, missing), unfinished_bytes=None, margin_bytes=margin)
+    def _missing(self, wanted: WantedFile, blobs: Path, free: int) -> Missing:
+        """Counts the missing files. A data set's list is too long to read for each of them."""
+        commit, began = (wanted.repo, wanted.commit.id), time.monotonic()
+        if (recent := self._counts.get(commit)) is not None and began < recent[1]:
+            return recent[0]
+        missing = Missing()
+        if free < 2 * sum(file.size + FILE_BYTES for file in wanted.listed):
+            snapshot, names = self._cache.snapshot(*commit), _names_in(blobs)
+            shown = {str(each.path).removeprefix(f"{snapshot}/") for each in unlinked_in(snapshot.parents[1])}
+            absent = (file for file in wanted.listed if file.etag not in names and file.path not in shown)
+            missing = Missing(absent, is_of_many=wanted.is_of_many)
+        now = time.monotonic()
+        counts = {key: each for key, each in self._counts.items() if now < each[1]}
+        self._counts = counts | {commit: (missing, now + min(REUSE_SHARE * (now - began), REUSE_S_MAX))}
+        return missing
 
 
-def _floor_key(wanted: WantedFile) -> tuple[HfRepo, str, str | None]:
-    return wanted.repo, wanted.commit.id, series_of(wanted.file.path)
+def _guesses(path: str) -> list[str]:
+    """The series of a file, if it is a shard, and its patterns."""
+    return [*filter(None, [series_of(path)]), *_patterns(*_kind(path))]
+
+
+def _kind(path: str) -> tuple[str, str]:
+    """A path up to the first word of its name, and its last two suffixes: "en/train" and ".json.gz"."""
+    name = path.rpartition("/")[2]
+    rest = name.lstrip(ascii_letters)
+    return path.removesuffix(rest), ".".join(["", *rest.split(".")[1:][-2:]])
+
+
+def _patterns(start: str, end: str) -> list[str]:
+    """The patterns of a kind, each once: "*", "en/*", "en/train*", "*.json.gz" and "*.gz"."""
+    folders = (f"{start[: at + 1]}*" for at, letter in enumerate(start) if letter == "/")
+    ends = (f"*{end[at:]}" for at, letter in enumerate(end) if letter == ".")
+    return list(dict.fromkeys(["*", *folders, f"{start}*", *ends]))
 
 
 def _names_in(blobs: Path) -> set[str]:

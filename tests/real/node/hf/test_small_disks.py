@@ -65,6 +65,20 @@ def test_shards_that_fit_only_once_are_picked_from_a_long_list(ann, hub, disk):
     assert {name: (disk / "out" / name).read_bytes() for name in SHARDS} == SHARDS
 
 
+@pytest.mark.parametrize(
+    ("include", "wanted", "others"),
+    [
+        ("data/en/*", "data/en/{}/audio.bin", "data/de/{}.bin"),
+        ("data/train-*", "data/train-{}.tar", "data/test-{}.tar"),
+        ("*.fp16.safetensors", "part{}/model.fp16.safetensors", "part{}/model.safetensors"),
+    ],
+)
+def test_a_selection_that_fits_only_once_reaches_a_local_dir(ann, hub, disk, include, wanted, others):
+    hub.add("acme/model", (files := weights(wanted, 26)) | weights(others, 2, 5_000_000))
+    download(ann, "--include", include, "--local-dir", disk / "out")
+    assert {name: (disk / "out" / name).read_bytes() for name in files} == files
+
+
 @pytest.mark.parametrize("suffix", ["bin", "json"], ids=["in LFS", "in git"])
 def test_a_data_set_that_fits_only_once_reaches_a_local_dir(ann, hub, disk, suffix):
     """The node stores some of the files, and leaves the rest of the disk to the client."""
