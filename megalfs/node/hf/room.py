@@ -36,32 +36,35 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 FILE_BYTES = 8 << 10  # a file's last block, and the client's note
-UNWRITTEN_BYTES_MAX = 160 << 20  # of small files that only the node or only its client has written
+UNWRITTEN_BYTES_MAX = 160 << 20  # of files that only the node or only its client has written
 QUOTA_S = 0.5  # small files reuse the answer about a quota this long
 REUSE_SHARE, REUSE_S_MAX = 50, 10.0  # a count of missing files is reused for this multiple of its time
 
 
 class Missing:
-    """The files of a commit that the cache lacks, with their total for each guess.
+    """The files of a commit that the cache lacks, with their total for each guess."""
 
-    Attributes:
-        margin_bytes: how far those totals may be off for a client outside the cache.
-    """
-
-    def __init__(self, files: Iterable[HfFile] = (), *, is_of_many: bool = False) -> None:
+    def __init__(
+        self, files: Iterable[HfFile] = (), *, stored_bytes: int = 0, is_of_many: bool = False
+    ) -> None:
         self._files = {file.etag: file for file in files}
         self._totals: Counter[str | None] = Counter()
         kinds: Counter[tuple[str, str]] = Counter()
-        small_bytes = 0
+        self._uncertain_bytes = stored_bytes
         for file in self._files.values():
             kinds[_kind(file.path)] += file.size
             if "-of-" in file.path and (series := series_of(file.path)) is not None:
                 self._totals[series] += file.size
             if file.oid is None or (is_of_many and file.size <= FILE_BYTES_MAX):
-                small_bytes += file.size
+                self._uncertain_bytes += file.size
         for kind, size in kinds.items():
             self._totals.update(dict.fromkeys(_patterns(*kind), size))
-        self.margin_bytes = min(small_bytes, UNWRITTEN_BYTES_MAX) + FILE_BYTES * len(self._files)
+        self._overhead_bytes = FILE_BYTES * len(self._files)
+
+    @property
+    def margin_bytes(self) -> int:
+        """How far the totals may be off for a client outside the cache. It may still hold stored files in memory."""
+        return min(self._uncertain_bytes, UNWRITTEN_BYTES_MAX) + self._overhead_bytes
 
     def __bool__(self) -> bool:
         return bool(self._files)
@@ -78,6 +81,7 @@ class Missing:
         """Counts a file as stored."""
         if (file := self._files.pop(etag, None)) is not None:
             self._totals.subtract(dict.fromkeys(_guesses(file.path), file.size))
+            self._uncertain_bytes += file.size
 
 
 class Space(Struct, frozen=True):
@@ -102,9 +106,9 @@ class ClientRoom:
     def __init__(self, cache: HfCache) -> None:
         self._cache = cache
         self._quotas = Quotas()
-        # The free bytes that a commit needed when it was refused. The cache never shows the files that were passed to
-        # a client elsewhere, so later guesses count them again, and may seem not to fit at all.
-        self._needed: dict[tuple[HfRepo, str], int] = {}
+        # The free bytes that a commit needed when it was refused, for each kind of client. Files that were passed
+        # through appear in the cache late or never. Later guesses count them again, and may seem not to fit at all.
+        self._needed: dict[tuple[HfRepo, str, bool], int] = {}
         self._counts: dict[tuple[HfRepo, str], tuple[Missing, float]] = {}  # each with its expiry
 
     def measure(self, wanted: WantedFile, blobs: Path, coming_bytes: int) -> Space:
@@ -121,16 +125,16 @@ class ClientRoom:
 
     def admits(self, wanted: WantedFile, space: Space, coming: Mapping[str, int]) -> bool:
         """Whether the node may store a file, beside its running downloads with their sizes by ETag."""
-        file, commit, is_elsewhere = wanted.file, (wanted.repo, wanted.commit.id), not space.begun_etags
+        file, is_elsewhere = wanted.file, not space.begun_etags
+        download = wanted.repo, wanted.commit.id, is_elsewhere
         needed, room = 2 * (file.size + sum(coming.values())), space.room.plus(space.unfinished_bytes)
-        if is_elsewhere and room.soft < self._needed.get(commit, 0):
+        if room.soft < self._needed.get(download, 0):
             return False
         margin, etags = space.missing.margin_bytes if is_elsewhere else 0, {file.etag, *coming}
         for guess in _guesses(file.path) if is_elsewhere else [series_of(file.path)]:
             rest = space.missing.rest(guess, plus=space.begun_etags, minus=etags)
             if rest and rest + file.size - margin <= room.hard and room.soft < rest + needed + margin:
-                if is_elsewhere:
-                    self._needed[commit] = rest + needed + margin
+                self._needed[download] = rest + needed + margin
                 return False
         if space.room.soft < needed:
             return False
@@ -157,8 +161,9 @@ class ClientRoom:
         if free < 2 * sum(file.size + FILE_BYTES for file in wanted.listed):
             snapshot, names = self._cache.snapshot(*commit), _names_in(blobs)
             shown = {str(each.path).removeprefix(f"{snapshot}/") for each in unlinked_in(snapshot.parents[1])}
-            absent = (file for file in wanted.listed if file.etag not in names and file.path not in shown)
-            missing = Missing(absent, is_of_many=wanted.is_of_many)
+            absent = [file for file in wanted.listed if file.etag not in names and file.path not in shown]
+            stored_bytes = sum(file.size for file in wanted.listed) - sum(file.size for file in absent)
+            missing = Missing(absent, stored_bytes=stored_bytes, is_of_many=wanted.is_of_many)
         now = time.monotonic()
         counts = {key: each for key, each in self._counts.items() if now < each[1]}
         self._counts = counts | {commit: (missing, now + min(REUSE_SHARE * (now - began), REUSE_S_MAX))}
