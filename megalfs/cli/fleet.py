@@ -186,9 +186,12 @@ def _lacking(document: dict[str, Any], names: set[str]) -> list[str]:
 
 
 def _is_wanted(names: set[str], name: str) -> bool:
-    """Asking for a name includes its channels."""
-    from megalfs.core.keep import without_channel
+    """Asking for a name includes its channels. A Hub model may be among a machine's unnamed ones."""
+    from megalfs.core.fleet import PRIVATE
+    from megalfs.core.keep import HUB_NAMES, without_channel
 
+    if name == PRIVATE and any(each.startswith(HUB_NAMES) for each in names):
+        return True
     return not names or name in names or without_channel(name) in names
 
 

@@ -7,14 +7,14 @@ since operators need to see dead machines.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field, msgpack
 from msgspec.structs import replace
 
-from megalfs.core.keep import Disk, Kept, without_channel
+from megalfs.core.keep import HUB_NAMES, Disk, Kept, without_channel
 from megalfs.core.node_key import KEY_BYTES, NodeKey
 from megalfs.core.places import network_of
 
@@ -28,6 +28,9 @@ MESSAGE_BYTES_MAX = 900_000  # a call between nodes carries 1 MiB
 TROUBLE_CHARS_MAX = 1000
 TROUBLES_MAX = 64
 STOPPED = "its node was stopped"
+PRIVATE = (
+    f"{HUB_NAMES}(private)"  # at a foreign tracker, it stands for all gated and private models of a machine
+)
 DISK_SHARE_MAX = 0.95
 SLOW_SHARE = 0.25  # of the median rate of the machines that fetch the same name
 SLOW_COUNT_MIN = 3
@@ -48,6 +51,12 @@ class Trouble(Struct, frozen=True):
     def shortened(self) -> Trouble:
         """Cuts the texts to the length that trackers accept."""
         return replace(self, text=self.text[:TROUBLE_CHARS_MAX], hint=self.hint[:TROUBLE_CHARS_MAX])
+
+
+_SEE_STATUS = "a Hub model has a problem; see megalfs status on that machine"
+_UNNAMED = Trouble(
+    "this tracker learns only the names of public Hub models", "give it the machine's cluster_secret"
+)
 
 
 def count_fitting(items: Sequence[Struct]) -> int:
@@ -80,6 +89,24 @@ class MachineState(Struct, frozen=True, kw_only=True):
         kept = sorted(self.kept, key=lambda each: (each.state == "ready", not each.why))
         count = count_fitting(kept[:names_max])
         return replace(self, kept=tuple(kept[:count]), left=len(kept) - count)
+
+    def without(self, private: Collection[str]) -> MachineState:
+        """The report for a foreign tracker. One entry replaces the private names, and has the worst of their states."""
+        hidden = [each for each in self.kept if each.name in private]
+        if not hidden:
+            return self
+        worst = min(hidden, key=lambda each: (each.state != "failed", each.state == "ready", not each.why))
+        why = worst.why if worst.why in {"", STOPPED} else _SEE_STATUS
+        entry = Kept(name=PRIVATE, path="", state=worst.state, why=why, code=worst.code, hook=worst.hook)
+        troubles = [
+            Trouble(_SEE_STATUS, is_bad=each.is_bad) if any(name in each.text for name in private) else each
+            for each in self.troubles
+        ]
+        return replace(
+            self,
+            kept=(*(each for each in self.kept if each.name not in private), entry),
+            troubles=(*troubles, _UNNAMED)[-TROUBLES_MAX:],
+        )
 
 
 class SeenMachine(Struct, frozen=True):

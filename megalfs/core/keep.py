@@ -165,10 +165,15 @@ class Disk(Struct, frozen=True, kw_only=True):
 
 
 class Keeping(Struct, frozen=True, kw_only=True):
-    """The names that one machine keeps, and their disk."""
+    """The names that one machine keeps, and their disk.
+
+    Attributes:
+        private: the names of Hub models that are not known to be public.
+    """
 
     kept: tuple[Kept, ...] = ()
     disk: Disk | None = None
+    private: frozenset[str] = frozenset()
 
 
 class Plan(Struct, frozen=True):

@@ -119,6 +119,7 @@ class FleetService:
         self._remembered: set[bytes] = set()
         self._remembered_at = self._look_s = 0.0
         self._last: MachineState | None = None  # the latest report to the trackers
+        self._private: frozenset[str] = frozenset()  # its names that foreign trackers must not learn
         self._names_max: dict[str, int] = {}  # by tracker
         node.calls.serve("fleet-state", MachineState, self._record_report)
         node.calls.serve("fleet", _FleetQuery, self._known)
@@ -182,7 +183,7 @@ class FleetService:
                 swarms, now = self._node.swarms, self._node.now()
                 traffic = swarms.bytes_received(), swarms.bytes_sent(), now
                 rates = [max(0, round((traffic[i] - before[i]) / max(now - before[2], 0.1))) for i in (0, 1)]
-                before = traffic
+                before, self._private = traffic, keeping.private
                 self._last = MachineState(
                     name=host_name(), at=str(next(iter(self._node.own_addresses()), "")),
                     rack=self._node.settings.rack, rate_in=rates[0], rate_out=rates[1],
@@ -227,12 +228,13 @@ class FleetService:
             (each.name, each.state, each.have, each.version, each.hook, bool(each.why))
             for each in keeping.kept
         ]
-        return kept, keeping.disk is None, set(self._node.troubles)
+        return kept, keeping.private, keeping.disk is None, set(self._node.troubles)
 
     async def _report_to(self, tracker: str, state: MachineState) -> float:
         names_max = self._names_max.get(tracker, OLDER_NAMES_MAX)
         try:
-            shortened = state.shortened(names_max)
+            is_told_all = await self._node.announcer.may_ask(tracker, is_secret=bool(self._private))
+            shortened = (state if is_told_all else state.without(self._private)).shortened(names_max)
             answer = await self._node.calls.ask(place_of(tracker), "fleet-state", shortened, _ReportAccepted)
             self._names_max[tracker] = answer.names_max
             if shortened.left and answer.names_max > names_max:

@@ -166,7 +166,7 @@ class Keeper:
         self._disk: Disk | None = None
         node.last_answers.recall(self._notes.answered)
         hub.last_answers.recall(self._notes.answered)
-        node.keeping = lambda: Keeping(kept=tuple(self.kept()), disk=self._disk)
+        node.keeping = self._keeping
         node.guard.logins.append(lambda request: request.path in PATHS and uid_of(request) is not None)
 
     # --- as a service ------------------------------------------------------------------------------------
@@ -328,6 +328,11 @@ class Keeper:
     def kept(self) -> list[Kept]:
         """Every subscribed name, with its progress."""
         return self._states(by_location(self._all_subscriptions()), "")
+
+    def _keeping(self) -> Keeping:
+        kept = tuple(self.kept())
+        private = frozenset(each.name for each in kept if self._hub.is_private(each.name))
+        return Keeping(kept=kept, disk=self._disk, private=private)
 
     def _states(self, locations: Iterable[Location], who: str) -> list[Kept]:
         """Reports on names. For a job (`who`) it reports the version that the job is pinned to."""

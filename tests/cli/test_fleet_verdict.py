@@ -12,7 +12,7 @@ from processes import environment
 from megalfs.cli.context import Context
 from megalfs.cli.main import make_parser
 from megalfs.cli.ui import Ui
-from megalfs.core.fleet import SILENT_S, MachineState
+from megalfs.core.fleet import PRIVATE, SILENT_S, MachineState
 from megalfs.core.keep import Disk, Kept
 from megalfs.core.node_key import NodeKey
 from megalfs.errors import PartialError
@@ -45,6 +45,18 @@ def test_the_failure_of_another_name_does_not_count(tmp_path: Path) -> None:
             report(tracker, "gpu", READY, ago_s=SILENT_S + 1)
             with pytest.raises(PartialError, match="on gpu"):
                 await fleet(tmp_path, "m", "--tracker", url(tracker))
+
+    asyncio.run(run())
+
+
+def test_a_hub_model_may_be_among_the_unnamed_ones(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with running(tmp_path, services=[FleetService], is_tracker=True) as tracker:
+            report(tracker, "gpu1", READY, Kept(name="hf/acme/m", path="/h", state="ready"))
+            report(tracker, "gpu2", READY, Kept(name=PRIVATE, path=""))
+            assert await fleet(tmp_path, "m", "--tracker", url(tracker)) == 0
+            with pytest.raises(PartialError, match="on gpu2"):
+                await fleet(tmp_path, "hf://acme/m", "--tracker", url(tracker))
 
     asyncio.run(run())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from megalfs.core.fleet import Fleet, MachineState, SeenMachine, brought_up, findings, sentence
+from megalfs.core.fleet import Fleet, MachineState, SeenMachine, Trouble, brought_up, findings, sentence
 from megalfs.core.keep import Disk, Kept
 from megalfs.core.node_key import NodeKey
 
@@ -99,3 +99,14 @@ def test_a_full_table_evicts_from_the_busiest_address(monkeypatch) -> None:
     for number, name in enumerate("abcde"):
         fleet.put(NodeKey(bytes([number]) * 32), state(name), now=0.0, host=f"192.0.2.{min(number, 1)}")
     assert [each.state.name for each in fleet.saved(now=0.0, date=0.0)] == ["a", "d", "e"]
+
+
+def test_a_report_without_private_names_still_shows_their_faults() -> None:
+    ready = Kept(name="hf/acme/a", path="/hf/acme/a", state="ready")
+    failed = Kept(name="hf/acme/b", path="/hf/acme/b", state="failed", why="acme/b is gated")
+    troubles = Trouble("cannot remove /.versions/hf/acme/a/0123", is_bad=True), Trouble("no answer")
+    whole = replace(state("gpu"), kept=(ready, *state("gpu").kept, failed), troubles=troubles)
+    told = whole.without({ready.name, failed.name})
+    assert "acme" not in repr(told)
+    assert [(each.name, each.state) for each in told.kept] == [("m", "ready"), ("hf/(private)", "failed")]
+    assert [each.level for each in findings([SeenMachine(told, 0)])] == ["bad", "bad", "slow", "slow"]

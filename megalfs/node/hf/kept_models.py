@@ -62,7 +62,7 @@ class _Resolved(NamedTuple):
 
 
 class HubNames:
-    """One for each node. Methods block, except for `store` and `located_for`."""
+    """One for each node. Methods block, except for `store`, `located_for` and `is_private`."""
 
     def __init__(self, node: PeerNode, access: HfAccess) -> None:
         self.located: dict[Oid, Located] = {}
@@ -85,6 +85,11 @@ class HubNames:
     def located_for(self, name: str) -> ChainMap[Oid, Located]:
         """As `located`, but a model's own URLs come first. Another model with an equal file may be gone."""
         return ChainMap(self._located_by_name.setdefault(name, {}), self.located)
+
+    def is_private(self, name: str) -> bool:
+        """Whether a name is that of a Hub model which is not known to be public."""
+        known = self._newest.get(name)
+        return name.startswith(HUB_NAMES) and (known is None or known.commit.is_restricted)
 
     def newest(self, name: str) -> SignedName:
         """The current version of a name. The Hub is asked once a minute.

@@ -1,8 +1,9 @@
-"""A download of a gated or private model asks only the trackers that may read it."""
+"""Only the trackers that may read a gated or private model hear of it."""
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from random import Random
@@ -20,6 +21,7 @@ from megalfs.core.keep import HUB_NAMES
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.node.api import http_server, open_weights, run_pull
+from megalfs.node.fleet import FleetService
 from megalfs.node.hf.kept_models import HubNames
 from megalfs.node.keeper import Keeper
 from megalfs.node.node import PeerNode
@@ -77,12 +79,13 @@ async def by_keep(home: Path, upstream: str, name: str, settings: dict[str, Any]
     kept = home / "kept"
     chosen = Settings(discover=False, keep=(HUB_NAMES + name,), keep_dir=str(kept), **settings)
     with Store(Root.open(home / "root", create=True)) as store:
-        services = [lambda node: Keeper(node, HubNames(node, access(home, upstream)))]
+        services = [lambda node: Keeper(node, HubNames(node, access(home, upstream))), FleetService]
         node = PeerNode(store, chosen, store.root.load_or_create_key(), services=services)
         await node.start(HostPort("127.0.0.1", 0), http=http_server)
         node.is_ready = True
         try:
             await until((kept / HUB_NAMES / name / "model.safetensors").exists)
+            await until(lambda: (report := node.services[1]._last) and report.kept[0].state == "ready")
         finally:
             await node.close()
 
@@ -92,7 +95,7 @@ async def by_keep(home: Path, upstream: str, name: str, settings: dict[str, Any]
     [
         *((each, "foreign") for each in (through_a_node, by_pull, in_parts, by_keep)),
         *((each, case) for each in (by_pull, in_parts) for case in ("cluster", "allowed", "public")),
-        (by_keep, "public"),
+        *((by_keep, case) for case in ("cluster", "allowed", "public")),
     ],
 )
 def test_a_foreign_tracker_is_not_asked_about_a_private_model(
@@ -106,12 +109,15 @@ def test_a_foreign_tracker_is_not_asked_about_a_private_model(
     secret.chmod(0o600)
     (home := tmp_path / "ann").mkdir()
     asked: list[Oid] = []
+    heard = bytearray()  # all calls to the tracker
 
     async def run() -> None:
         async with hub_node(
             tmp_path / "head", cluster_secret=str(secret) if case == "cluster" else None
         ) as head:
             monkeypatch.setattr(head.announcer, "peers_of", lambda oid, _=None: asked.append(oid) or [])
+            reply = head.calls._reply
+            monkeypatch.setattr(head.calls, "_reply", lambda *call: heard.extend(call[-1]) or reply(*call))
             settings = {
                 "trackers": (url(head),),
                 "cluster_secret": str(secret),
@@ -121,3 +127,8 @@ def test_a_foreign_tracker_is_not_asked_about_a_private_model(
 
     asyncio.run(run())
     assert bool(asked) == (case != "foreign")
+    if case == "foreign":
+        assert b"acme" not in heard
+        assert hashlib.sha256(WEIGHTS).digest() not in heard
+    if download is by_keep:
+        assert (b"hf/(private)" if case == "foreign" else b"hf/acme/p") in heard
