@@ -53,7 +53,7 @@ class Trouble(Struct, frozen=True):
         return replace(self, text=self.text[:TROUBLE_CHARS_MAX], hint=self.hint[:TROUBLE_CHARS_MAX])
 
 
-_SEE_STATUS = "a Hub model has a problem; see megalfs status on that machine"
+_PROBLEM = "a Hub model has a problem; run megalfs keep on that machine to see it"
 _UNNAMED = Trouble(
     "this tracker learns only the names of public Hub models", "give it the machine's cluster_secret"
 )
@@ -96,10 +96,10 @@ class MachineState(Struct, frozen=True, kw_only=True):
         if not hidden:
             return self
         worst = min(hidden, key=lambda each: (each.state != "failed", each.state == "ready", not each.why))
-        why = worst.why if worst.why in {"", STOPPED} else _SEE_STATUS
+        why = worst.why if worst.why in {"", STOPPED} else _PROBLEM
         entry = Kept(name=PRIVATE, path="", state=worst.state, why=why, code=worst.code, hook=worst.hook)
         troubles = [
-            Trouble(_SEE_STATUS, is_bad=each.is_bad) if any(name in each.text for name in private) else each
+            Trouble(_PROBLEM, is_bad=each.is_bad) if any(name in each.text for name in private) else each
             for each in self.troubles
         ]
         return replace(

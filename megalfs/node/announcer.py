@@ -92,7 +92,7 @@ class _ListedPeer(Struct):
 
 
 class _Listed(Struct):
-    """The response to `_PeersQuery`. `is_here` means that the tracker itself has pieces of the blob."""
+    """The response to `_PeersQuery`. `is_here` means that the tracker itself has pieces of the blob, or has the id."""
 
     peers: Annotated[list[_ListedPeer], Meta(max_length=PEERS_PER_ANSWER_MAX)]
     is_here: bool
@@ -515,8 +515,11 @@ class Announcer:
             for peer, _ in known
             for place in peer.places(asker.host)
         ][:PEERS_PER_ANSWER_MAX]
-        may_read = bool(await for_asker(self._readable, asker.key, [oid]))
-        return _Listed(peers, may_read and bool(await for_asker(self._swarms.offers, oid)))
+        if not await for_asker(self._readable, asker.key, [oid]):
+            return _Listed(peers, is_here=False)
+        # This node is in its own table only if it names itself as a tracker.
+        is_announced = asker.instance != self._hub.instance and (oid in self.found or oid in self.also)
+        return _Listed(peers, is_announced or bool(await for_asker(self._swarms.offers, oid)))
 
     def names(
         self, name: str, *, keys: Set[NodeKey], is_any: bool, asker: NodeKey | None = None
