@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
     from megalfs.formats.ids import Oid
     from megalfs.git.repos.bundle_sources import BundleSources
+    from megalfs.git.repos.states import StateIntake
     from megalfs.net.p2p.stream import Stream
     from megalfs.node.node import PeerNode
     from megalfs.node.p2p import P2p
@@ -71,13 +72,13 @@ class NoteSync:
         repos: Repos,
         p2p: P2p,
         sources: BundleSources,
-        catch_up: Callable[[RepoId, NodeKey, float | None], Awaitable[bool]],
+        intake: StateIntake,
     ) -> None:
         """
         Args:
-            catch_up: see `StateIntake`. A peer's state precedes its notes, since it names their readers.
+            intake: takes a peer's state. That precedes its notes, since it names their readers.
         """
-        self._catch_up = catch_up
+        self._intake = intake
         self.listener: Callable[[RepoId], None] = lambda _: None  # called when a repository has new notes
         # Called after an exchange, with the bundles of the user's patches whose notes the peer has now,
         # and the number of notes before the exchange.
@@ -247,8 +248,10 @@ class NoteSync:
     async def _check_state(self, peer: NodeKey, repo: Repo, *, has_news: bool) -> None:
         state, now = self._states[repo.id], self._node.now()
         is_due = peer == repo.creator and now - state.checked_at > STATE_CHECK_S
-        if (has_news or is_due) and not await self._catch_up(repo.id, peer, None):
-            raise TemporaryError("its readers have changed, and that state has not arrived yet")
+        if has_news or is_due:
+            await self._intake.catch_up(repo.id, peer, None)
+            if await self._intake.has_other_readers(repo.id):
+                raise TemporaryError("its readers have changed, and that state has not arrived yet")
         if is_due:
             state.checked_at = now
 
@@ -276,8 +279,9 @@ class NoteSync:
             count += 1
             if count == 2 and row.is_external:  # the first request only compares
                 with suppress(MegalfsError, TimeoutError):
-                    if not await self._catch_up(repo, stream.peer, CALL_BACK_S_MAX):
-                        break
+                    await self._intake.catch_up(repo, stream.peer, CALL_BACK_S_MAX)
+            if await self._intake.has_other_readers(repo):
+                break
             reply, received = await for_asker(answer, notes, request)
             if received:
                 self.wake()

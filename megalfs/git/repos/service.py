@@ -47,7 +47,7 @@ class _GossipLinks:
         self.open = p2p.open
         self.http_addresses = p2p.http_addresses
         self.holders_of = sync.holders_of
-        self.catch_up = sync.catch_up
+        self.catch_up = sync.intake.catch_up
 
 
 class RepoLayer:
@@ -63,7 +63,7 @@ class RepoLayer:
         self.repos = Repos(node.store.root, is_ours=node.cluster.has)
         self.p2p = P2p(node, self.repos, options)
         self.sync = RepoSync(node, self.repos, self.p2p)
-        self.notes = NoteSync(node, self.repos, self.p2p, self.sync.sources, self.sync.catch_up)
+        self.notes = NoteSync(node, self.repos, self.p2p, self.sync.sources, self.sync.intake)
         self.sync.met = self.notes.met
         self.patches = PatchKeeper(
             node, self.repos, self.p2p, self.sync.sources, self.sync.transfer, self.notes.wake

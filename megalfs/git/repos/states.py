@@ -118,6 +118,14 @@ class StateIntake:
         """Whether `ask` has received a private state that is not stored yet."""
         return repo in self._private_ahead
 
+    async def has_other_readers(self, repo: RepoId) -> bool:
+        """Whether `ask` has received a private state that is not stored yet, and that changes the readers."""
+        ahead = self._private_ahead.get(repo)
+        if ahead is None or ahead.state.seq <= await self.top(repo):
+            return False
+        readers = await for_asker(self._repos.access.readers, repo)
+        return {ahead.state.creator, *ahead.state.readers} != set(readers)
+
     def _in_force(self, signed: SignedState) -> SignedState:
         """Returns `signed`, or a later private state that `ask` has received."""
         ahead = self._private_ahead.get(signed.state.repo, signed)
@@ -203,8 +211,8 @@ class StateIntake:
         for peer in who_is_behind(top, heads):
             await self.blame(peer, repo, "served an older state")
 
-    async def catch_up(self, repo: RepoId, peer: NodeKey, within_s: float | None) -> bool:
-        """Takes a peer's newer states. Returns False if they name other readers, and cannot be taken yet.
+    async def catch_up(self, repo: RepoId, peer: NodeKey, within_s: float | None) -> None:
+        """Takes a peer's newer states, unless the repository is busy. The sync loop then takes a private one.
 
         Raises:
             MegalfsError, TimeoutError: the peer has not answered within `within_s`.
@@ -214,17 +222,15 @@ class StateIntake:
             async with asyncio.timeout(within_s):
                 answer = await self.ask(peer, repo, top)
         except NotFoundError:
-            return True
+            return
         newest = answer[-1].state
         if newest.seq > top and not lock.locked():  # a download may hold the lock for hours
             async with lock:
                 top = await self.top(repo)
                 for signed in (each for each in usable(answer, top) if each.state.seq > top):
                     await self._take(signed, peer)
-        if not newest.readers or newest.seq <= await self.top(repo):
-            return True
-        self._changed(repo)  # the sync loop asks again
-        return {newest.creator, *newest.readers} == set(await for_asker(self._repos.access.readers, repo))
+        if newest.readers and newest.seq > await self.top(repo):
+            self._changed(repo)
 
     async def top(self, repo: RepoId) -> int:
         """The number of our newest state, or 0."""

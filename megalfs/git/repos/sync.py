@@ -68,12 +68,11 @@ class RepoSync:
         self._p2p = p2p
         self.transfer = BundleTransfer(node.store, repos, p2p)
         self._rounds = SyncSchedule(node.settings.sync_interval_s)
-        self._intake = StateIntake(
+        self.intake = StateIntake(
             repos, p2p, self.transfer,
             trusted=lambda: node.settings.trusted_keys, lock=self._lock, changed=self._changed,
         )  # fmt: skip
-        self.sources = BundleSources(node, repos, p2p, self.transfer, self._intake.blame)
-        self.catch_up = self._intake.catch_up
+        self.sources = BundleSources(node, repos, p2p, self.transfer, self.intake.blame)
         self.met: Callable[[NodeKey], None] = lambda _: None  # called for each `node` announcement
         self.copied: Callable[[RepoId], None] = lambda _: None  # called once per state that a copy reaches
         # Called for each repository that is new here or whose refs moved.
@@ -152,12 +151,12 @@ class RepoSync:
         is_private |= await self._may_be_private(repo.id)
         is_behind = next_step(states, announced, None) is Step.ASK  # too large for gossip, or lost
         if is_private or is_behind or self._rounds.is_retry(repo.id):  # a newer state may have other bundles
-            await self._intake.ask_around(repo.id, self.sources.holders(repo.id))
+            await self.intake.ask_around(repo.id, self.sources.holders(repo.id))
         await self._bring(repo.id, is_asked=False)
 
     async def _may_be_private(self, repo: RepoId) -> bool:
         """Whether a private state may follow our newest one. A withdrawn repository can return as a private one."""
-        return await asyncio.to_thread(self._repos.is_gone, repo) or self._intake.lacks_private_state(repo)
+        return await asyncio.to_thread(self._repos.is_gone, repo) or self.intake.lacks_private_state(repo)
 
     # --- ours ------------------------------------------------------------------------------------------------
 
@@ -275,15 +274,15 @@ class RepoSync:
             self._p2p.note_node(news.announcement)
             self.met(news.announcement.key)
         elif isinstance(body, SignedState):
-            return self._intake.take(body, news.peer)
+            return self.intake.take(body, news.peer)
         elif isinstance(body, RepoBody):
-            return self._intake.announced(body, news.announcement.key)
+            return self.intake.announced(body, news.announcement.key)
         return None
 
     async def found(self, signed: SignedState, holder: NodeKey) -> None:
         """Takes a state from a node that the DHT named, which claims to have its bundles."""
         self.sources.add_holder(signed.state.repo, holder)
-        await self._intake.take(signed, holder)
+        await self.intake.take(signed, holder)
 
     # --- followed repositories ---------------------------------------------------------------------------------
 
@@ -299,7 +298,7 @@ class RepoSync:
         if row is not None and not row.is_external:
             await self._publish(row)
             return row, (await asyncio.to_thread(self._repos.states.newest, repo))[0]
-        await self._intake.ask_around(repo, self.sources.holders(repo))
+        await self.intake.ask_around(repo, self.sources.holders(repo))
         await asyncio.to_thread(self._repos.set_gone, repo, is_gone=False)
         await asyncio.to_thread(self._repos.follow, repo)
         return await self._bring(repo, is_asked=True)
@@ -315,7 +314,7 @@ class RepoSync:
         known = self._repos.copy_named(creator, name)
         if known is not None and known.is_followed:
             return
-        for signed in (answer := await self._intake.ask(creator, name, 0)):
+        for signed in (answer := await self.intake.ask(creator, name, 0)):
             if signed.state.creator != creator:
                 raise PolicyError(
                     f"{creator.peer_id} sent a repository that belongs to {signed.state.creator}"
@@ -323,10 +322,10 @@ class RepoSync:
             repo = signed.state.repo
             if is_retry and await asyncio.to_thread(self._repos.is_gone, repo):
                 return
-            if signed is not answer[-1] and signed.state.seq < await self._intake.top(repo):
+            if signed is not answer[-1] and signed.state.seq < await self.intake.top(repo):
                 continue  # we asked for all states, so this is no rollback
             await asyncio.to_thread(self._repos.set_gone, repo, is_gone=False)
-            await self._intake.take(signed, creator)
+            await self.intake.take(signed, creator)
             if await asyncio.to_thread(self._repos.find, repo) is None:
                 await asyncio.to_thread(self._repos.learn, signed)  # its states were kept when it was removed
             await asyncio.to_thread(self._repos.follow, repo)

@@ -163,7 +163,62 @@ def test_a_readers_own_note_waits_for_the_state_of_the_owner(people):
         patch.setattr(BundleSources, "holders", lambda *_: [NodeKey.parse(eve.key)])
         with bob.in_process():
             wait_until(lambda: ended == {ann.key, eve.key}, "both exchanges end")
-    assert b"confidential" in notes_at(ann, bob, state.repo)
+            wait_until(lambda: b"confidential" in notes_at(ann, bob, state.repo), "the owner gets the issue")
+    assert "confidential" not in eve.megalfs.ok("issue", "--repo", "tiny").out
+
+
+@pytest.mark.parametrize("eve_has_a_state", [True, False])
+def test_a_copy_that_cannot_store_the_private_state_yet_holds_its_notes_back(
+    people, monkeypatch, eve_has_a_state
+):
+    """A download holds the repository's lock, so Bob's stored state is still the public one."""
+    ann, bob, eve = people
+    state = shared(ann.start(), path := ann.repository())
+    for user in (bob, eve):
+        user.start().git("clone", "-q", ann.url(), "work")
+        user.until("tiny", here=True)
+    bob.stop()
+    shared(ann, path, "--reader", bob.key)
+    bob.megalfs.ok("issue", "new", "--repo", "tiny", "-m", "confidential")
+    for name, user in (("ann", ann), ("eve", eve)):
+        bob.megalfs.ok("name", "set", name, user.bootstrap)
+    start, exchange, ask_states = RepoSync.start, NoteSync._exchange, StateIntake.ask
+    ended, is_downloaded = set(), threading.Event()
+
+    async def with_a_download(self):
+        await (lock := self._lock(state.repo)).acquire()
+
+        async def download():
+            await asyncio.to_thread(is_downloaded.wait, 60)
+            lock.release()
+
+        self._tasks.start(download())
+        await start(self)
+
+    async def recorded(self, peer, repo):
+        try:
+            return await exchange(self, peer, repo)
+        finally:
+            ended.add(str(peer))
+
+    async def answered(self, peer, repo, after):
+        if str(peer) == eve.key and not eve_has_a_state:
+            raise NotFoundError("no state here")
+        return await ask_states(self, peer, repo, after)
+
+    monkeypatch.setattr(note_sync, "CALL_BACK_S_MAX", 60)
+    monkeypatch.setattr(RepoSync, "start", with_a_download)
+    monkeypatch.setattr(NoteSync, "_exchange", recorded)
+    monkeypatch.setattr(StateIntake, "ask", answered)
+    monkeypatch.setattr(BundleSources, "holders", lambda *_: [NodeKey.parse(each.key) for each in (ann, eve)])
+    with bob.in_process():
+        try:
+            wait_until(lambda: ended == {ann.key, eve.key}, "both exchanges end")
+            assert b"confidential" not in notes_at(bob, eve, state.repo)
+            assert "confidential" not in eve.megalfs.ok("issue", "--repo", "tiny").out
+        finally:
+            is_downloaded.set()
+        wait_until(lambda: b"confidential" in notes_at(ann, bob, state.repo), "the owner gets the issue")
     assert "confidential" not in eve.megalfs.ok("issue", "--repo", "tiny").out
 
 
@@ -217,7 +272,7 @@ def test_a_missed_public_state_does_not_open_a_private_copy(people, monkeypatch,
 
     async def after_a_download(self):
         async with self._lock(state.repo):
-            await self.catch_up(state.repo, state.creator, None)
+            await self.intake.catch_up(state.repo, state.creator, None)
         missed, _ = await self.transfer.ask_states(state.creator, state.repo, state.seq)
         await self.found(missed, state.creator)
         await start(self)
@@ -244,13 +299,13 @@ def add_states(owner, path, repo, count):
 
 def recorded_verdicts(monkeypatch):
     """Whether the node of this process was ready for a peer's notes, for each exchange."""
-    verdicts, catch_up = [], StateIntake.catch_up
+    verdicts, has_other_readers = [], StateIntake.has_other_readers
 
     async def recording(*args):
-        verdicts.append(verdict := await catch_up(*args))
-        return verdict
+        verdicts.append(not (has_others := await has_other_readers(*args)))
+        return has_others
 
-    monkeypatch.setattr(StateIntake, "catch_up", recording)
+    monkeypatch.setattr(StateIntake, "has_other_readers", recording)
     return verdicts
 
 
