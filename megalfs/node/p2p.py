@@ -291,6 +291,14 @@ class P2p:
         if len(self._reached) > REACHED_MAX:
             del self._reached[next(iter(self._reached))]
 
+    async def save_address(self, key: NodeKey) -> None:
+        """Stores where a key last answered, so that this node can dial it after a restart."""
+        if (address := self._reached.get(key)) is not None:
+            try:
+                await asyncio.to_thread(self._repos.nodes.put_address, key, address)
+            except MegalfsError as error:
+                log.warning("the address of %s is not stored: %s", key.peer_id, error)
+
 
 async def _serve(handler: Handler, stream: Stream) -> None:
     asker.set(stream.host or str(stream.peer))  # limit by address, since keys are free to create

@@ -62,7 +62,7 @@ class KnownNodes:
     def put_address(self, key: NodeKey, address: HostPort) -> None:
         """Stores the address of a node that has not yet described itself."""
         known = self.find(key)
-        if known is None or not known.updated_at:
+        if known is None or not (known.updated_at or known.addresses == (address,)):
             self.put(KnownNode(key, "", (address,), (), "", "", 0))
 
     def prefer_address(self, key: NodeKey, address: HostPort) -> None:

@@ -195,6 +195,8 @@ class LocalApi:
             await self._serve_copy(url, service, helper, writer, failure or unknown)
             return
         try:
+            if url.addresses and self._keeps_copies:
+                await self._p2p.save_address(url.peer)
             notes = ["history comes from the swarm, and newer commits from the owner"] if bundles else []
             notes = [*self._card_notes(url), *notes] if is_new else notes
             _answer(writer, {"ok": True, "notes": notes, "bundles": [str(path) for path in bundles]})

@@ -137,6 +137,30 @@ def test_a_copy_learns_without_gossip_that_it_became_private(people, how):
     assert b"confidential" not in notes_at(bob, eve, state.repo)
 
 
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_copy_reaches_its_owner_after_a_restart(people, monkeypatch, has_moved):
+    """Ann cannot dial Bob, as if he were behind NAT. So he has her address only from git's URL."""
+    ann, bob, _ = people
+
+    async def refused(*_):
+        raise NotFoundError("no address")
+
+    monkeypatch.setattr(NoteSync, "_exchange", refused)
+    path = ann.repository()
+    with ExitStack() as running:
+        state = shared(running.enter_context(ann.in_process()), path)
+        bob.start().git("clone", "-q", ann.url(), "work")
+        bob.until("tiny", here=True)
+        if has_moved:
+            running.close()
+            running.enter_context(ann.in_process())
+            bob.git("fetch", "-q", ann.url(), cwd=bob.directory / "work")
+        bob.stop()
+        bob.megalfs.ok("issue", "new", "--repo", "tiny", "-m", "written offline")
+        bob.start()
+        wait_until(lambda: b"written offline" in notes_at(ann, bob, state.repo), "the issue arrives")
+
+
 def test_a_readers_own_note_waits_for_the_state_of_the_owner(people):
     """Eve has a copy from the public time. Bob hears no gossip, and writes his issue offline."""
     ann, bob, eve = people
