@@ -161,9 +161,8 @@ def test_a_copy_reaches_its_owner_after_a_restart(people, monkeypatch, has_moved
         wait_until(lambda: b"written offline" in notes_at(ann, bob, state.repo), "the issue arrives")
 
 
-def test_a_readers_own_note_waits_for_the_state_of_the_owner(people):
+def with_an_offline_issue(ann, bob, eve):
     """Eve has a copy from the public time. Bob hears no gossip, and writes his issue offline."""
-    ann, bob, eve = people
     state = shared(ann.start(), path := ann.repository())
     for user in (bob, eve):
         user.start().git("clone", "-q", ann.url(), "work")
@@ -171,6 +170,12 @@ def test_a_readers_own_note_waits_for_the_state_of_the_owner(people):
     bob.stop()
     shared(ann, path, "--reader", bob.key)
     bob.megalfs.ok("issue", "new", "--repo", "tiny", "-m", "confidential")
+    return state
+
+
+def test_a_readers_own_note_waits_for_the_state_of_the_owner(people):
+    ann, bob, eve = people
+    state = with_an_offline_issue(ann, bob, eve)
     bob.megalfs.ok("name", "set", "eve", eve.bootstrap)
     exchange, ended = NoteSync._exchange, set()
 
@@ -197,13 +202,7 @@ def test_a_copy_that_cannot_store_the_private_state_yet_holds_its_notes_back(
 ):
     """A download holds the repository's lock, so Bob's stored state is still the public one."""
     ann, bob, eve = people
-    state = shared(ann.start(), path := ann.repository())
-    for user in (bob, eve):
-        user.start().git("clone", "-q", ann.url(), "work")
-        user.until("tiny", here=True)
-    bob.stop()
-    shared(ann, path, "--reader", bob.key)
-    bob.megalfs.ok("issue", "new", "--repo", "tiny", "-m", "confidential")
+    state = with_an_offline_issue(ann, bob, eve)
     for name, user in (("ann", ann), ("eve", eve)):
         bob.megalfs.ok("name", "set", name, user.bootstrap)
     start, exchange, ask_states = RepoSync.start, NoteSync._exchange, StateIntake.ask
