@@ -282,6 +282,7 @@ class NoteSync:
                     await self._intake.catch_up(repo, stream.peer, CALL_BACK_S_MAX)
             if await self._intake.has_other_readers(repo):
                 break
+            await for_asker(self._repos.check_reader, stream.peer, repo)
             reply, received = await for_asker(answer, notes, request)
             if received:
                 self.wake()

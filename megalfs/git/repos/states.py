@@ -119,9 +119,9 @@ class StateIntake:
         return repo in self._private_ahead
 
     async def has_other_readers(self, repo: RepoId) -> bool:
-        """Whether `ask` has received a private state that is not stored yet, and that changes the readers."""
+        """Whether `ask` has received a private state whose readers are not the stored ones yet."""
         ahead = self._private_ahead.get(repo)
-        if ahead is None or ahead.state.seq <= await self.top(repo):
+        if ahead is None or ahead.state.seq < await self.top(repo):
             return False
         readers = await for_asker(self._repos.access.readers, repo)
         return {ahead.state.creator, *ahead.state.readers} != set(readers)
@@ -169,12 +169,13 @@ class StateIntake:
             # shared again, perhaps with fewer readers
             await for_asker(self._repos.set_gone, repo, is_gone=False)
             is_gone = False
-        if (in_force := self._in_force(signed)) is signed:
-            self._private_ahead.pop(repo, None)
+        in_force = self._in_force(signed)
         if not is_gone and (row is None or row.is_external):
             await for_asker(self._repos.learn, in_force)
             if self._follows(creator):
                 await for_asker(self._repos.follow, repo)
+        if self._in_force(signed) is signed:  # only now, since its readers must be stored first
+            self._private_ahead.pop(repo, None)
         if not is_gone:
             self._p2p.gossip.announce_state(in_force)
 

@@ -206,7 +206,7 @@ def test_a_copy_that_cannot_store_the_private_state_yet_holds_its_notes_back(
     for name, user in (("ann", ann), ("eve", eve)):
         bob.megalfs.ok("name", "set", name, user.bootstrap)
     start, exchange, ask_states = RepoSync.start, NoteSync._exchange, StateIntake.ask
-    ended, is_downloaded = set(), threading.Event()
+    ended, is_downloaded, learn, seen = set(), threading.Event(), Repos.learn, []
 
     async def with_a_download(self):
         await (lock := self._lock(state.repo)).acquire()
@@ -229,6 +229,21 @@ def test_a_copy_that_cannot_store_the_private_state_yet_holds_its_notes_back(
             raise NotFoundError("no state here")
         return await ask_states(self, peer, repo, after)
 
+    def after_a_look(self, signed):
+        """The state is stored at this point, and its readers are not."""
+        seen.append(notes_at(bob, eve, state.repo))
+        learn(self, signed)
+
+    async def ask_late(stream):
+        is_downloaded.set()
+        await asyncio.to_thread(
+            wait_until, lambda: b"confidential" in notes_at(ann, bob, state.repo), "the owner gets the issue"
+        )
+        with suppress(MegalfsError):
+            seen.append(await all_notes(stream))
+
+    monkeypatch.setattr("megalfs.net.p2p.stream.ACCESS_CHECK_S", 600)
+    monkeypatch.setattr(Repos, "learn", after_a_look)
     monkeypatch.setattr(note_sync, "CALL_BACK_S_MAX", 60)
     monkeypatch.setattr(RepoSync, "start", with_a_download)
     monkeypatch.setattr(NoteSync, "_exchange", recorded)
@@ -238,10 +253,10 @@ def test_a_copy_that_cannot_store_the_private_state_yet_holds_its_notes_back(
         try:
             wait_until(lambda: ended == {ann.key, eve.key}, "both exchanges end")
             assert b"confidential" not in notes_at(bob, eve, state.repo)
-            assert "confidential" not in eve.megalfs.ok("issue", "--repo", "tiny").out
+            call(bob, eve, "notes", f"{state.repo}#0", ask_late)
         finally:
             is_downloaded.set()
-        wait_until(lambda: b"confidential" in notes_at(ann, bob, state.repo), "the owner gets the issue")
+    assert {b"confidential" in each for each in seen} == {False}
     assert "confidential" not in eve.megalfs.ok("issue", "--repo", "tiny").out
 
 
