@@ -28,9 +28,8 @@ MESSAGE_BYTES_MAX = 900_000  # a call between nodes carries 1 MiB
 TROUBLE_CHARS_MAX = 1000
 TROUBLES_MAX = 64
 STOPPED = "its node was stopped"
-PRIVATE = (
-    f"{HUB_NAMES}(private)"  # at a foreign tracker, it stands for all gated and private models of a machine
-)
+# At a foreign tracker, this name stands for all gated and private models of a machine.
+PRIVATE = f"{HUB_NAMES}(private)"
 DISK_SHARE_MAX = 0.95
 SLOW_SHARE = 0.25  # of the median rate of the machines that fetch the same name
 SLOW_COUNT_MIN = 3
