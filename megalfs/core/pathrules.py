@@ -85,10 +85,8 @@ def paths_faults(paths: Iterable[str]) -> Iterator[str]:
     # A directory's contents sort right after it. Listing all parents of deep paths would exhaust memory.
     ordered = sorted((f"{_fold(path)}/", path) for path in paths)
     for (above, upper), (below, lower) in pairwise(ordered):
-        if above == below:
-            yield f"{escape_for_terminal(lower)} and {escape_for_terminal(upper)} collide on some file systems"
-        elif below.startswith(above):
-            yield f"{escape_for_terminal(upper)} is both a file and the directory of {escape_for_terminal(lower)}"
+        if below.startswith(above):
+            yield _describe_clash(upper, lower)
     names = [name for name, _ in ordered]
     files = set(names)
 
@@ -103,6 +101,18 @@ def paths_faults(paths: Iterable[str]) -> Iterator[str]:
         has_objects = is_directory(f"{inside}objects/") and is_directory(f"{inside}refs/")
         if has_objects or f"{inside}commondir/" in files:  # git treats this as a bare repository
             yield f"git would run programs configured in the bare repository of {escape_for_terminal(path)}"
+
+
+def _describe_clash(file: str, other: str) -> str:
+    """Names the cause when `other`, or one of its directories, folds to the same path as `file`."""
+    first, second = escape_for_terminal(file), escape_for_terminal(other)
+    if other == file:
+        return f"{first} is listed twice"
+    if other.startswith(f"{file}/"):
+        return f"{first} is both a file and the directory of {second}"
+    if other.count("/") > file.count("/"):
+        second = f"a directory of {second}"
+    return f"{second} and {first} collide on some file systems, which ignore case or Unicode form"
 
 
 def escape_for_terminal(text: str) -> str:

@@ -168,6 +168,23 @@ def test_clashes(paths: list[str]) -> None:
     assert paths_fault(paths) is not None
 
 
+@pytest.mark.parametrize(
+    ("paths", "cause"),
+    [
+        (["a", "a"], "a is listed twice"),
+        (["a", "a/b"], "a is both a file and the directory of a/b"),
+        (["A", "a"], "a and A collide on some file systems, which ignore case or Unicode form"),
+        (
+            ["Data", "data/b"],
+            "a directory of data/b and Data collide on some file systems, which ignore case",
+        ),
+        (["\u00e9", "e\u0301/b"], "which ignore case or Unicode form"),
+    ],
+)
+def test_a_clash_names_its_cause(paths: list[str], cause: str) -> None:
+    assert cause in str(paths_fault(paths))
+
+
 @pytest.mark.parametrize("paths", [[], ["a"], ["a", "b"], ["a/b", "a/c"], ["a.b", "a/b"], ["ab", "a/b"]])
 def test_no_clash(paths: list[str]) -> None:
     assert paths_fault(paths) is None
