@@ -25,6 +25,7 @@ from megalfs.store.claim import remove_overtaken
 from megalfs.store.hf_notes import is_local_download
 from megalfs.store.hf_search import is_folder
 from megalfs.store.link_file import is_own_link
+from megalfs.store.mounts import is_gone
 from megalfs.store.target import Directory, check_target
 
 if TYPE_CHECKING:
@@ -103,10 +104,11 @@ class HfDirectory:
 
     def _remove(self, file: HfFile) -> None:
         place, store = self.path / file.path, self._store
-        if not (is_own_link(store, place) or self._is_there(file)):
+        if is_own_link(store, place) or self._is_there(file):
+            with closing(Directory(self.path)) as directory:
+                directory.remove(place, os.unlink)
+        elif not is_gone(place):  # a killed pull, or the user, may have removed it and left its record
             return
-        with closing(Directory(self.path)) as directory:
-            directory.remove(place, os.unlink)
         if (known := store.index.place_at(place)) is not None:
             store.drop_place(known[0], place)
         self._remove_empty(file.path.rpartition("/")[0])

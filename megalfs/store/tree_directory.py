@@ -23,6 +23,7 @@ from megalfs.store.claim import is_own_file, is_temporary, remove_overtaken
 from megalfs.store.files import Json, is_network_file_system, map_os_errors, read_json, real_path, write_json
 from megalfs.store.hf_found import is_of_client
 from megalfs.store.link_file import is_own_link
+from megalfs.store.mounts import is_gone
 from megalfs.store.moves import follow_move
 from megalfs.store.nfs import refreshed
 from megalfs.store.path_marks import is_found, move_found, versions_note
@@ -263,6 +264,8 @@ class TreeDirectory:
                 elif (oid := self._pulled_at(file, sizes)) is not None:
                     self.directory.remove(file, os.unlink)
                     removed.append((file, oid))
+                elif is_gone(file):  # a killed pull, or the user, has removed it and left its record
+                    removed += [(file, oid) for oid in sizes if self._store.index.place_of(oid, file)]
             folders.update(parents_of(path))  # also if a killed or a simultaneous pull has removed the file
             if path not in self._files:
                 unwanted += [(file, oid) for oid in sizes]

@@ -118,6 +118,19 @@ def test_a_dropped_file_stays_if_it_is_edited(hub, place, pull):
     assert files_in(place) == NEW | edited
 
 
+def test_a_dropped_file_is_forgotten_if_it_is_gone_already(tmp_path, hub, place, pull):
+    """The user has deleted it, or a pull was killed just after deleting it."""
+    hub.add(NAME, OLD | DROPPED)
+    pull()
+    for name in DROPPED:
+        (place / name).unlink()
+    hub.add(NAME, NEW)
+    pull()
+    with Store(Root.open(tmp_path / "first", create=False)) as store:
+        assert {path for path, _ in store.index.below(place)} == {place / name for name in NEW}
+    assert not (place / "onnx").exists()
+
+
 def test_dropped_files_stay_until_the_new_version_is_complete(hub, place, pull):
     hub.add(NAME, OLD | DROPPED)
     pull()

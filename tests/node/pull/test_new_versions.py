@@ -190,3 +190,39 @@ def test_a_killed_copy_from_this_disk_is_removed(node, command):
     (left,) = place.iterdir()
     node.ok(*(argv if command == "pull" else [command]))
     assert not left.exists()
+
+
+KILLED_AFTER_REMOVING = """
+import os, runpy, sys
+
+name, unlink = sys.argv.pop(1), os.unlink
+
+def unlink_and_die(path, **options):
+    unlink(path, **options)
+    if os.path.basename(path) == name:
+        os.kill(os.getpid(), 9)
+
+os.unlink = unlink_and_die
+runpy.run_module("megalfs", run_name="__main__")
+"""
+
+
+def kill_after_removing(node, name, *argv):
+    killed = [sys.executable, "-c", KILLED_AFTER_REMOVING, name, "--root", node.root, *argv]
+    assert subprocess.run(killed, cwd=node.directory, env=node.environ, check=False).returncode == -9
+
+
+@pytest.mark.parametrize("name", ["dropped", "part"])
+def test_verify_passes_after_a_pull_was_killed_while_it_removed_files(node, name):
+    pull(node, publish(node, "old", OLD))
+    link = publish(node, "new", NEW)
+    kill_after_removing(node, name, "pull", link, "--no-discover", "-o", "place")
+    assert pull(node, link) == state(node.directory / "new" / "data")
+    node.ok("verify")
+
+
+def test_verify_passes_if_the_user_deleted_a_file_that_a_new_version_drops(node):
+    pull(node, publish(node, "old", OLD))
+    (node.directory / "place" / "dropped").unlink()
+    pull(node, publish(node, "new", NEW))
+    node.ok("verify")
