@@ -20,6 +20,7 @@ from megalfs.store.hf_found import check_ours, how_to_remove
 from megalfs.store.hf_links import is_cached, links_to, repo_folder
 from megalfs.store.hf_search import is_folder, repo_of
 from megalfs.store.holdings import is_published_here
+from megalfs.store.journal import remove_left_behind
 from megalfs.store.mounts import real_unless_hanging
 from megalfs.store.moves import moved_files, trees_around, trees_at
 from megalfs.store.path_marks import begun_versions
@@ -104,7 +105,7 @@ def _removable(
             raise PolicyError(
                 f"{str(target)!r} belongs to the Hugging Face cache", hint=how_to_remove(target)
             )
-    if not chosen and not partials and not (isinstance(what, Oid) and store.find(what) is not None):
+    if not chosen and not partials and not _is_recorded(store, what):
         raise NotFoundError(f"nothing at {str(what)!r} was published or pulled", hint="megalfs ls")
     if is_loose:
         raise UsageError(
@@ -118,6 +119,14 @@ def _removable(
     return chosen
 
 
+def _is_recorded(store: Store, what: Oid | Path) -> bool:
+    """Whether an oid is known, or a path is the directory of a tree. Its pull may have ended before the first file."""
+    if isinstance(what, Oid):
+        return store.find(what) is not None
+    is_named = store.index.directory_at(what.absolute()) is not None
+    return is_named or (not os.path.islink(what) and bool(trees_at(store, what)))  # noqa: PTH114 - never raises
+
+
 def _of_trees(store: Store, targets: list[Path], files: list[tuple[Path, Oid]]) -> set[Path]:
     """Those of the files that are gone, or belong to a tree that is or contains a target."""
     resolved = cache(os.path.realpath)
@@ -126,16 +135,17 @@ def _of_trees(store: Store, targets: list[Path], files: list[tuple[Path, Oid]]) 
         folder, name = os.path.split(path)
         return resolved(folder), name, oid
 
-    listed: set[tuple[str, str, Oid]] = set()
-    for target in targets:
-        above = {each: tree for each in (target, *target.parents) if (tree := store.index.directory_at(each))}
-        for directory, tree in (trees_around(store, target) | above).items():
-            for version in {tree, *begun_versions(store.root, real_path(directory))}:
-                with suppress(NotFoundError, ChangedError):
-                    listed.update(
-                        spelled(f"{directory}/{each.path}", each.oid) for each in _entries(store, version)
-                    )
+    listed = {spelled(path, oid) for target in targets for path, oid in _listed_around(store, target)}
     return {path for path, oid in files if spelled(str(path), oid) in listed or not os.path.lexists(path)}
+
+
+def _listed_around(store: Store, target: Path) -> Iterator[tuple[str, Oid]]:
+    """The files that are listed by the trees that are or contain a path, and by their unfinished versions."""
+    above = {each: tree for each in (target, *target.parents) if (tree := store.index.directory_at(each))}
+    for directory, tree in (trees_around(store, target) | above).items():
+        for version in {tree, *begun_versions(store.root, real_path(directory))}:
+            with suppress(NotFoundError, ChangedError):
+                yield from ((f"{directory}/{each.path}", each.oid) for each in _entries(store, version))
 
 
 def _of_download(store: Store, target: Path, files: Iterable[Path]) -> dict[Path, tuple[HfDirectory, str]]:
@@ -304,17 +314,21 @@ def _forget_if_gone(store: Store, oid: Oid, report: GcReport) -> None:
 
 
 def _remove_directories(store: Store, target: Path, paths: Iterable[Path], report: GcReport) -> None:
-    """Removes the directories of removed files that are empty now, and forgets the trees that were there."""
+    """Removes the empty directories of removed and of listed files. Then forgets their trees, so a retry finds them."""
     if report.is_dry:
         return
     top, parents = real_path(target), {path.parent for path in paths}
+    if is_folder(target) or store.index.directory_at(target) is not None:
+        remove_left_behind(store.root)
+        # A pull makes all directories before its first file.
+        parents.update(map(Path, {path.rpartition("/")[0] for path, _ in _listed_around(store, target)}))
     above = {each for parent in (*parents, *map(real_path, parents)) for each in (parent, *parent.parents)}
     directories = {each for each in map(real_path, above) if each.is_relative_to(top)}
+    for directory in sorted(directories - {top} if target.is_symlink() else directories, reverse=True):
+        with suppress(OSError):  # the directory is not empty
+            directory.rmdir()
     for directory, tree in store.index.directories().items() if directories else ():
         real = real_unless_hanging(directory, besides=target)
         if real in directories and (real == top or not store.index.has_below(real)):
             store.drop_directory(tree, directory)
             _forget_if_gone(store, tree, report)
-    for directory in sorted(directories - {top} if target.is_symlink() else directories, reverse=True):
-        with suppress(OSError):  # the directory is not empty
-            directory.rmdir()

@@ -181,28 +181,30 @@ runpy.run_module("megalfs", run_name="__main__")
 """
 
 
-@pytest.mark.parametrize("command", ["pull", "gc"])
+@pytest.mark.parametrize("command", ["pull", "gc", "rm place"])
 def test_a_killed_copy_from_this_disk_is_removed(node, command):
     link, place = publish(node, "old", {"large": "x" * 2_000_000}), node.directory / "place"
     argv = ["pull", link, "--link", "copy", "-o", place]
     killed = [sys.executable, "-c", KILLED_WHILE_COPYING, "--root", node.root, *argv]
     assert subprocess.run(killed, env=node.environ, check=False).returncode == -9
     (left,) = place.iterdir()
-    node.ok(*(argv if command == "pull" else [command]))
+    node.ok(*(argv if command == "pull" else command.split()))
     assert not left.exists()
 
 
 KILLED_AFTER_REMOVING = """
 import os, runpy, sys
 
-name, unlink = sys.argv.pop(1), os.unlink
+name = sys.argv.pop(1)
 
-def unlink_and_die(path, **options):
-    unlink(path, **options)
-    if os.path.basename(path) == name:
-        os.kill(os.getpid(), 9)
+def deadly(remove):
+    def call(path, **options):
+        remove(path, **options)
+        if os.path.basename(path) == name:
+            os.kill(os.getpid(), 9)
+    return call
 
-os.unlink = unlink_and_die
+os.unlink, os.rmdir = deadly(os.unlink), deadly(os.rmdir)
 runpy.run_module("megalfs", run_name="__main__")
 """
 
@@ -225,4 +227,44 @@ def test_verify_passes_if_the_user_deleted_a_file_that_a_new_version_drops(node)
     pull(node, publish(node, "old", OLD))
     (node.directory / "place" / "dropped").unlink()
     pull(node, publish(node, "new", NEW))
+    node.ok("verify")
+
+
+NESTED = {"train/part/1": "1", "test/2": "2", "3": "3"}
+
+
+@pytest.mark.parametrize("has_a_file", [False, True])
+@pytest.mark.parametrize("is_named_by_path", [False, True])
+def test_rm_removes_the_empty_directories_of_an_unfinished_pull(node, has_a_file, is_named_by_path):
+    link, source = publish(node, "old", NESTED), node.directory / "old" / "data"
+    node.ok("rm", *(source / name for name in NESTED if not (has_a_file and name == "3")))
+    with Store(Root.open(node.root, create=False)) as store:
+        store.drop_directory(store.index.directory_at(source), source)
+    assert node.run("pull", link, "--no-discover", "--wait-peers", "0", "-o", "place").code
+    assert (node.directory / "place" / "train" / "part").is_dir()
+    assert list(state(node.directory / "place")) == ["3"] * has_a_file
+    node.ok("rm", "place" if is_named_by_path else link)
+    assert not (node.directory / "place").exists()
+    assert "place" not in node.ok("ls").out
+
+
+def test_rm_keeps_the_users_files_and_directories_in_a_tree_without_files(node):
+    pull(node, publish(node, "old", NESTED))
+    place = node.directory / "place"
+    node.ok("rm", *(place / name for name in NESTED))
+    (place / "mine").mkdir()
+    (place / "test" / "2").write_text("mine")
+    (node.directory / "symlink").symlink_to(place)
+    assert node.run("rm", "symlink").code == 3
+    node.ok("rm", "place")
+    assert {str(path.relative_to(place)) for path in place.rglob("*")} == {"mine", "test", "test/2"}
+
+
+@pytest.mark.parametrize("name", ["2", "part", "place"])
+def test_a_second_rm_completes_a_killed_one(node, name):
+    pull(node, publish(node, "old", NESTED))
+    kill_after_removing(node, name, "rm", "place")
+    node.ok("rm", "place")
+    assert not (node.directory / "place").exists()
+    assert "place" not in node.ok("ls").out
     node.ok("verify")
