@@ -15,13 +15,13 @@ from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.files import map_os_errors, one_spelling, real_path
 from megalfs.store.gc import GcReport, HalfDone, half_done
-from megalfs.store.hf_directory import HfDirectory, noted_directories
+from megalfs.store.hf_directory import HfDirectory, noted_directories, pulled_files
 from megalfs.store.hf_found import check_ours, how_to_remove
 from megalfs.store.hf_links import is_cached, links_to, repo_folder
 from megalfs.store.hf_search import is_folder, repo_of
 from megalfs.store.holdings import is_published_here
 from megalfs.store.journal import remove_left_behind
-from megalfs.store.mounts import real_unless_hanging
+from megalfs.store.mounts import is_gone, real_unless_hanging
 from megalfs.store.moves import moved_files, trees_around, trees_at
 from megalfs.store.path_marks import begun_versions
 from megalfs.store.stamp import ChangedError
@@ -120,11 +120,15 @@ def _removable(
 
 
 def _is_recorded(store: Store, what: Oid | Path) -> bool:
-    """Whether an oid is known, or a path is the directory of a tree. Its pull may have ended before the first file."""
+    """Whether an oid is known, or a pull has begun in a directory. It may have ended before its first file."""
     if isinstance(what, Oid):
         return store.find(what) is not None
-    is_named = store.index.directory_at(what.absolute()) is not None
-    return is_named or (not os.path.islink(what) and bool(trees_at(store, what)))  # noqa: PTH114 - never raises
+    if store.index.directory_at(what.absolute()) is not None:
+        return True
+    if not is_folder(what) or what.is_symlink():
+        return False
+    noted = [what / file.path for file in pulled_files(what)]  # present ones may be another machine's
+    return bool(trees_at(store, what) or (noted and all(map(is_gone, noted))))
 
 
 def _of_trees(store: Store, targets: list[Path], files: list[tuple[Path, Oid]]) -> set[Path]:
@@ -313,15 +317,25 @@ def _forget_if_gone(store: Store, oid: Oid, report: GcReport) -> None:
         report.freed_bytes += store.forget(oid)
 
 
+def _clear_unfinished(store: Store, target: Path) -> set[Path]:
+    """Removes temporary files, and the notes of missing files. Returns the directories that pulls have made."""
+    remove_left_behind(store.root)
+    made = set(map(Path, {path.rpartition("/")[0] for path, _ in _listed_around(store, target)}))
+    for directory in noted_directories(top := real_path(target)):
+        for file in pulled_files(directory):
+            if (path := directory / file.path).is_relative_to(top) and is_gone(path):
+                HfDirectory(store, directory).forget(file.path)
+                made.add(path.parent)
+    return made
+
+
 def _remove_directories(store: Store, target: Path, paths: Iterable[Path], report: GcReport) -> None:
-    """Removes the empty directories of removed and of listed files. Then forgets their trees, so a retry finds them."""
+    """Removes the directories that are empty now. Forgets their trees last, so that a retry still finds them."""
     if report.is_dry:
         return
     top, parents = real_path(target), {path.parent for path in paths}
     if is_folder(target) or store.index.directory_at(target) is not None:
-        remove_left_behind(store.root)
-        # A pull makes all directories before its first file.
-        parents.update(map(Path, {path.rpartition("/")[0] for path, _ in _listed_around(store, target)}))
+        parents |= _clear_unfinished(store, target)
     above = {each for parent in (*parents, *map(real_path, parents)) for each in (parent, *parent.parents)}
     directories = {each for each in map(real_path, above) if each.is_relative_to(top)}
     for directory in sorted(directories - {top} if target.is_symlink() else directories, reverse=True):

@@ -10,14 +10,17 @@ from processes import Megalfs
 from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
+from megalfs.core.hf import HfFile
 from megalfs.core.sources import Sources
-from megalfs.errors import PartialError, PolicyError
+from megalfs.errors import NotFoundError, PartialError, PolicyError
 from megalfs.formats.hostport import HostPort
 from megalfs.node.api import run_pull
 from megalfs.node.pull.hf import HfPull
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
 from megalfs.store.blobs import Store
+from megalfs.store.hf_directory import HfDirectory, pulled_files
+from megalfs.store.removing import remove
 from megalfs.store.root import Root
 
 NAME = "acme/minilm"
@@ -129,6 +132,40 @@ def test_a_dropped_file_is_forgotten_if_it_is_gone_already(tmp_path, hub, place,
     with Store(Root.open(tmp_path / "first", create=False)) as store:
         assert {path for path, _ in store.index.below(place)} == {place / name for name in NEW}
     assert not (place / "onnx").exists()
+
+
+@pytest.mark.parametrize("has_files", [False, True])
+def test_rm_removes_the_notes_and_directories_of_files_that_never_arrived(
+    tmp_path, hub, place, pull, has_files
+):
+    if has_files:
+        hub.add(NAME, OLD)
+        pull()
+    with Store(Root.open(tmp_path / "first", create=True)) as store:
+        for folder in ("onnx", "gguf"):  # a pull makes these before it fetches the file
+            HfDirectory(store, place).note(HfFile(f"{folder}/model.bin", 1, "0" * 40, None))
+            (place / folder).mkdir()
+        remove(store, place, is_dry=True)
+        assert "onnx/model.bin" in {file.path for file in pulled_files(place)}
+        remove(store, place)
+    assert not place.exists()
+
+
+def test_rm_refuses_the_download_of_another_machine(tmp_path, hub, place, pull):
+    hub.add(NAME, OLD)
+    pull()
+    with Store(Root.open(tmp_path / "second", create=True)) as store, pytest.raises(NotFoundError):
+        remove(store, place)
+    assert files_in(place) == OLD
+
+
+def test_rm_of_a_subdirectory_keeps_the_other_notes(tmp_path, hub, place, pull):
+    hub.add(NAME, OLD | DROPPED)
+    pull()
+    (place / "model.bin").unlink()
+    with Store(Root.open(tmp_path / "first", create=False)) as store:
+        remove(store, place / "onnx")
+    assert {file.path for file in pulled_files(place)} == OLD.keys()
 
 
 def test_dropped_files_stay_until_the_new_version_is_complete(hub, place, pull):
