@@ -24,13 +24,7 @@ from typing import TYPE_CHECKING, Any
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.repoid import RepoUrl
 from megalfs.core.repos.server_urls import ServerUrl
-from megalfs.errors import (
-    MegalfsError,
-    NotAuthorisedError,
-    NotFoundError,
-    RemoteProtocolError,
-    TemporaryError,
-)
+from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.git.repos.gittorrent_peers import GittorrentPeers, LimitedPipe
 from megalfs.git.repos.helper_protocol import FIND, MIRROR_USED, PEER_PACK, PEERS, SERVICES, SOCKET_NAME
 from megalfs.git.repos.invitations import SERVICE as INVITE
@@ -39,6 +33,7 @@ from megalfs.git.repos.pipes import LinkPipe, StreamPipe, say_while_busy, splice
 from megalfs.git.repos.repo_search import RepoSearch
 from megalfs.git.repos.server import GitServing
 from megalfs.net import socks
+from megalfs.net.p2p.connection import WrongPeerError
 from megalfs.net.tasks import Tasks
 
 if TYPE_CHECKING:
@@ -186,7 +181,7 @@ class LocalApi:
         bundles = await self._bundles(url, writer) if is_new else []
         try:
             remote = await self._open(url, service, writer, may_have_moved=not is_unknown)
-        except TemporaryError as unreachable:
+        except (TemporaryError, WrongPeerError) as unreachable:
             await self._serve_copy(url, service, helper, writer, unreachable)
             return
         except NotFoundError as unknown:
@@ -215,10 +210,8 @@ class LocalApi:
         """A stream to the URL's key. If its known addresses fail, the DHT may have a newer one."""
         try:
             return await self._p2p.open(url.peer, service, url.repo, addresses=url.addresses, via=url.via)
-        except (TemporaryError, NotAuthorisedError) as error:
-            # True if the refusal came from the peer with that key.
-            is_refused = isinstance(error, NotAuthorisedError) and error.__cause__ is None
-            if is_refused or not (may_have_moved and self._finder.is_on):
+        except (TemporaryError, WrongPeerError) as error:
+            if not (may_have_moved and self._finder.is_on):
                 raise
             if await self._locate(url, service, writer) is not None:
                 raise TemporaryError(str(error), hint=error.hint) from error
@@ -350,7 +343,8 @@ class LocalApi:
             raise reason
         repo, seq = copy
         note = f"{url.peer.peer_id} is away; this is its signed state {seq} from other nodes"
-        _answer(writer, {"ok": True, "notes": [*self._card_notes(url), note]})
+        cause = [str(reason)] if isinstance(reason, WrongPeerError) else []  # the owner may have a new key
+        _answer(writer, {"ok": True, "notes": [*self._card_notes(url), *cause, note]})
         await self._serving.serve(repo, service, helper, peer=self._p2p.key)
 
 

@@ -58,6 +58,10 @@ class DialRoute(Struct, frozen=True):
     again: Callable[[], Awaitable[Socket]] | None = None
 
 
+class WrongPeerError(NotAuthorisedError):
+    """Another node answers at an address. The expected one has refused nothing."""
+
+
 class Connection(asyncio.Protocol):
     """One end of a connection. It reads nothing between `shake` and `attach`."""
 
@@ -118,7 +122,7 @@ class Connection(asyncio.Protocol):
         """Waits until both ends have proven their keys, and returns the peer's key. Any error closes the connection.
 
         Raises:
-            NotAuthorisedError: the peer does not have the expected key.
+            WrongPeerError: the peer does not have the expected key.
             RemoteProtocolError: the other end is not a node.
             TemporaryError: the peer disconnected or timed out.
         """
@@ -293,7 +297,7 @@ class Connection(asyncio.Protocol):
             raise RemoteProtocolError(f"the other end does not speak {ALPN}")
         peer = key_of(self._tls.getpeercert(binary_form=True))
         if self._expected is not None and peer != self._expected:
-            raise NotAuthorisedError(
+            raise WrongPeerError(
                 f"the peer at this address is not {self._expected.peer_id}",
                 hint="its key changed, or another node answers there",
             )

@@ -10,10 +10,10 @@ from functools import partial
 from megalfs.core.node_key import NodeKey
 from megalfs.core.relaying import at_relay, split_relayed
 from megalfs.core.signing import SigningKey
-from megalfs.errors import NotAuthorisedError, PolicyError, TemporaryError
+from megalfs.errors import PolicyError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach, socks
-from megalfs.net.p2p.connection import Connection, DialRoute
+from megalfs.net.p2p.connection import Connection, DialRoute, WrongPeerError
 from megalfs.net.p2p.relayed import AtRelay
 from megalfs.net.p2p.stream import PeerLink, UnreachableError, unreachable
 from megalfs.net.sockets import CONNECT_S_MAX, dialler
@@ -24,7 +24,7 @@ async def connect(address: HostPort, private: SigningKey, *, key: NodeKey | None
 
     Raises:
         TemporaryError: the address does not answer.
-        NotAuthorisedError: another node answers, and it is not a relay for `key`.
+        WrongPeerError: another node answers, and it is not a relay for `key`.
         PolicyError: the address is allowed only if the user names it, and the user did not.
         RemoteProtocolError: the server is not a node.
     """
@@ -37,14 +37,14 @@ async def connect(address: HostPort, private: SigningKey, *, key: NodeKey | None
     )
     try:
         return await Connection.over(sock, private, expected=key, way=way)
-    except NotAuthorisedError as error:
+    except WrongPeerError as error:
         if key is None:
             raise
         try:  # another node answered, which may be a relay for the key
             return await _by_relay(address, key, private)
         except TemporaryError as absent:
             hint = "its machine is off, or has another address or key now"
-            raise NotAuthorisedError(f"{error}, and {absent}", hint=hint) from error
+            raise WrongPeerError(f"{error}, and {absent}", hint=hint) from error
 
 
 def open_waiting(address: HostPort, private: SigningKey) -> socket.socket:

@@ -222,6 +222,17 @@ def test_a_copy_has_the_large_files_too(new: New) -> None:
     assert (dave.directory / "clone" / "a.bin").read_bytes() == FILES["a.bin"]
 
 
+def test_a_copy_gives_its_large_files_while_another_node_has_the_owners_address(new: New) -> None:
+    ann = new("ann").with_node()
+    ann.share(ann.repository(FILES))
+    bob = new("bob").with_node("--bootstrap-node", f"{ann.key}@{ann.addr}")
+    wait_until(lambda: has_copy(bob, FILES), "the objects")
+    ann.node_running.kill()
+    new("stranger").with_node("--addr", ann.addr)
+    assert "is away" in bob.git("clone", f"{ann.url()}?addr={ann.addr}", "clone")
+    assert {name: (bob.directory / "clone" / name).read_bytes() for name in FILES} == FILES
+
+
 def test_large_files_above_the_sync_limit_are_kept_on_request(new: New) -> None:
     ann = new("ann").with_node()
     work = ann.repository(FILES)

@@ -167,6 +167,24 @@ def test_a_bootstrap_node_that_starts_late_or_restarts_is_joined(new: New) -> No
     assert two.git("ls-remote", f"p2p://{one.key}/tiny.git", "HEAD").out.startswith(head)
 
 
+@pytest.mark.parametrize("via", ["tls", "quic"])
+def test_a_copy_is_cloned_while_another_node_has_the_owners_address(new: New, via: str) -> None:
+    owner, user = new("owner"), new("user")
+    owner.share(work := owner.repository())
+    user.start("--bootstrap-node", owner.start().bootstrap).until("tiny", here=True)
+    owner.stop()
+    new("stranger").start(addr=owner.addr)
+    cloned = user.git("clone", owner.url(via=via), "clone")
+    assert user.head(user.directory / "clone") == owner.head(work)
+    assert "is away" in cloned.err
+    pushed = user.git("push", "origin", "HEAD:refs/heads/x", cwd=user.directory / "clone", ok=False)
+    unknown = user.git("ls-remote", owner.url("other.git", via=via), ok=False)
+    assert pushed.code
+    assert unknown.code
+    for done in (cloned, pushed, unknown):
+        assert "the peer at this address is not" in done.err
+
+
 def test_another_key_at_the_bootstrap_address_is_not_joined(new: New) -> None:
     one, two, three = new("one").start(), new("two"), new("three")
     one.share(one.repository())
