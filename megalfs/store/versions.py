@@ -455,10 +455,23 @@ def _drop_root_copies(store: Store, version: Version) -> None:
     """The root has copies of a Hub model's small files. They go with the last version, even if a cache has them too."""
     path = indexed_path(version)
     copies = set(store.in_root()) if version.name.startswith(HUB_NAMES) else set()
-    for blob in store.blobs(copies.intersection(oid for _, oid in store.index.below(path))):
+    arrived = copies.intersection(oid for _, oid in store.index.below(path))
+    awaited = (copies - arrived) & _listed(store, version) if copies else set()
+    for other in recorded_versions(store.root) if awaited else ():
+        if not other.is_whole and other.path != version.path:
+            awaited -= _listed(store, other)
+    for blob in store.blobs(arrived | awaited):
         kept = [each.path for each in blob.places if VERSIONS in each.path.parts]
         if not blob.directories and all(each.is_relative_to(path) for each in kept):
             store.drop_root_copy(blob.oid)
+            if blob.oid in awaited and not blob.is_pinned and not any(store.index.each_place(blob.oid)):
+                store.forget(blob.oid)  # `remove` forgets only those that have arrived
+
+
+def _listed(store: Store, version: Version) -> set[Oid]:
+    """The tree and the files of a version. The files are unknown until the tree is stored."""
+    tree = Oid.parse(version.oid)
+    return {tree, *(oid for _, oid in (_files(store, version) if store.holds(tree) else ()))}
 
 
 # Disk space.

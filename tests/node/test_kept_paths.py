@@ -13,8 +13,12 @@ from stand_in_hub import StandInHub
 
 from megalfs.core.keep import Version
 from megalfs.core.messages import Join
+from megalfs.core.tree import Tree, TreeEntry
 from megalfs.errors import PolicyError
-from megalfs.store.versions import changed_links, lead_to
+from megalfs.store.blobs import Store
+from megalfs.store.ingest import publish_bytes
+from megalfs.store.root import Root
+from megalfs.store.versions import KeepRecords, changed_links, lead_to, remove_version
 
 WEIGHTS = Random(3).randbytes(200_000)
 
@@ -33,6 +37,23 @@ def test_a_dropped_name_leaves_no_directory_in_the_way(tmp_path: Path) -> None:
     lead_to(inner.location, None)
     lead_to(outer.location, outer)
     assert (tmp_path / "llama").resolve() == Path(outer.path)
+
+
+def test_the_root_copies_of_files_that_never_arrived_go_with_their_last_version(tmp_path: Path) -> None:
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        oids = {name: publish_bytes(store, name.encode()).oid for name in ("new", "old", "same")}
+        versions = []
+        for names in (("old", "same"), ("new", "same")):
+            tree = Tree(tuple(TreeEntry(name, False, oids[name], len(name)) for name in names))
+            oid = str(publish_bytes(store, tree.encode()).oid)
+            versions.append(
+                Version(name="hf/a/b", directory=str(tmp_path), oid=oid, kind="tree", key="", seq=1)
+            )
+        for left in (["new", "same"], []):
+            KeepRecords.write(store.root, KeepRecords(versions=versions).encode())
+            remove_version(store, versions.pop(0))
+            assert [name for name, oid in oids.items() if store.holds(oid)] == left
+            assert len(store.blobs()) == len(left) + len(versions), "the tree and the records go too"
 
 
 def test_a_name_is_not_linked_inside_another_name(tmp_path: Path) -> None:
