@@ -30,13 +30,14 @@ bool blake3_avx512_can_run(void)
 #undef ROR12
 #undef ROR8
 #undef ROR7
-#define ADD _mm512_add_epi32
+#define ADD add_in_order
 #define XOR _mm512_xor_si512
 #define ROR16(x) _mm512_ror_epi32(x, 16)
 #define ROR12(x) _mm512_ror_epi32(x, 12)
 #define ROR8(x) _mm512_ror_epi32(x, 8)
 #define ROR7(x) _mm512_ror_epi32(x, 7)
 
+#include "add_avx512.h"
 #include "transpose_avx512.h"
 
 /* The hardware prefetcher cannot follow sixteen streams that are one leaf apart. Prefetching raises the speed

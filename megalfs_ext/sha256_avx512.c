@@ -8,6 +8,7 @@
 
 #if MEGALFS_X86
 #define TARGET __attribute__((target("avx512f,avx512bw,avx512vl,avx512dq")))
+#include "add_avx512.h"
 #include "transpose_avx512.h"
 
 bool sha256_avx512_can_run(void)
@@ -21,17 +22,18 @@ bool sha256_shani_avx512_can_run(void)
     return sha256_shani_can_run() && sha256_avx512_can_run();
 }
 
-#define ADD _mm512_add_epi32
+#define ADD add_in_order
 #define ROR _mm512_ror_epi32
 #define XOR3(x, y, z) _mm512_ternarylogic_epi32(x, y, z, 0x96)
 #define CHOICE(x, y, z) _mm512_ternarylogic_epi32(x, y, z, 0xca)
 #define MAJORITY(x, y, z) _mm512_ternarylogic_epi32(x, y, z, 0xe8)
 
-/* Round t on message word w (FIPS 180-4, 6.2.2); the caller renames the eight variables.  */
+/* Round t on message word w (FIPS 180-4, 6.2.2); the caller renames the eight variables. Each term is added in the
+ * order in which it becomes ready.  */
 #define ROUND(a, b, c, d, e, f, g, h, t, w) \
     { \
-        __m512i t1 = ADD(ADD(h, ADD(w, _mm512_set1_epi32((int)SHA256_K[t]))), \
-                         ADD(XOR3(ROR(e, 6), ROR(e, 11), ROR(e, 25)), CHOICE(e, f, g))); \
+        __m512i t1 = ADD(ADD(ADD(h, ADD(w, _mm512_set1_epi32((int)SHA256_K[t]))), CHOICE(e, f, g)), \
+                         XOR3(ROR(e, 6), ROR(e, 11), ROR(e, 25))); \
         d = ADD(d, t1); \
         h = ADD(t1, ADD(XOR3(ROR(a, 2), ROR(a, 13), ROR(a, 22)), MAJORITY(a, b, c))); \
     }
