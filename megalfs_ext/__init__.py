@@ -395,9 +395,11 @@ class ChainHasher:
         chunk_share: the share of a file's bytes, 0 to 1, whose chunks are best hashed here. Pass the other chunks
             to `sha256_many` in another thread.
         lanes: how many chunks are hashed at once. A buffer should hold several times as many.
+        is_scan_cheap: whether a single thread is fastest with `scan`. It is where SHA-NI runs two chains at nearly
+            full speed.
     """
 
-    __slots__ = ("_carry", "_kernel", "_state", "_states", "_total", "chunk_share", "lanes")
+    __slots__ = ("_carry", "_kernel", "_state", "_states", "_total", "chunk_share", "is_scan_cheap", "lanes")
 
     def __init__(self, *, kernel: str | None = None) -> None:
         """
@@ -405,7 +407,8 @@ class ChainHasher:
             ValueError: a kernel that cannot run.
         """
         is_reference = _is_reference("sha256", kernel)
-        self.chunk_share, self.lanes = (0.0, 1) if is_reference else _kernels.chain_loop(kernel)
+        loop = (0.0, 1, False) if is_reference else _kernels.chain_loop(kernel)
+        self.chunk_share, self.lanes, self.is_scan_cheap = loop
         self._kernel = kernel
         self._state = INITIAL_STATE
         self._carry = b""
@@ -429,11 +432,6 @@ class ChainHasher:
         self._total += view_of(buffer).nbytes
         self._states += states
         return digests
-
-    @property
-    def is_scan_cheap(self) -> bool:
-        """Whether `scan` takes about as long as `update`. It does where SHA-NI runs two chains at full speed."""
-        return self.chunk_share == 1 and self.lanes == 2
 
     def scan(
         self, buffer: BufferLike, min: int, avg: int, max: int, *, normalization: int = 1, is_final: bool

@@ -13,6 +13,9 @@
 #include <stdlib.h>
 #include <time.h>
 
+#if MEGALFS_X86
+#include <cpuid.h>
+#endif
 
 /* A kernel that is not part of this build has a name but no functions.  */
 #if MEGALFS_X86
@@ -41,7 +44,8 @@ const sha256_kernel SHA256_KERNELS[] = {
             .can_run = sha256_shani_can_run)},
     {.name = "shani+avx512",
      ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .sixteen = sha256_sixteen_avx512,
-            .sixteen_min = 12, .beside = sha256_beside_avx512, .can_run = sha256_shani_avx512_can_run)},
+            .sixteen_min = 12, .beside = sha256_beside_avx512, .searching = sha256_searching_shani,
+            .can_run = sha256_shani_avx512_can_run)},
 };
 const blake3_kernel BLAKE3_KERNELS[] = {
     {.name = "portable", .batch = blake3_batch_portable, .compress = blake3_compress_portable},
@@ -304,7 +308,8 @@ kernel_status kernel_find(stage which, const char *name, size_t *index)
 }
 
 /* What else a file's chain can hash in its loop, and the largest factor on its time at which that is cheap. A second
- * chain makes it 1.05 on Zen 4, 1.54 on Golden Cove and 1.9 on Ice Lake. Sixteen lanes make it 0.9 on Ice Lake.  */
+ * chain makes it 1.05 on Zen 4, 1.33 on Zen 5, 1.54 on Golden Cove and 1.9 on Ice Lake. Sixteen lanes make it 0.9 on
+ * Ice Lake, and 1.16 on Zen 5.  */
 typedef enum { ALONE, PAIR, BESIDE, LOOPS } chain_loop;
 static const double CHEAP = 1.3;
 /* If pairs are not cheap, this share keeps the file's thread about as busy as the thread that cuts chunks.  */
@@ -354,10 +359,26 @@ static bool is_cheap(const sha256_kernel *kernel, chain_loop loop)
     return atomic_load(&answers[loop]) == YES;
 }
 
+/* From Zen 5 on, the thread that cuts chunks also hashes them in less time than the file's chain takes alone.  */
+static bool is_chain_best_alone(void)
+{
+#if MEGALFS_X86
+    enum { ZEN5_FAMILY = 0x1a };
+    static atomic_uint family; /* cpuid is slow in a virtual machine */
+    unsigned eax, ebx, ecx, edx;
+    if (!atomic_load(&family) && __get_cpuid(1, &eax, &ebx, &ecx, &edx)) {
+        atomic_store(&family, (eax >> 8 & 0xf) + (eax >> 20 & 0xff));
+    }
+    return __builtin_cpu_is("amd") && atomic_load(&family) >= ZEN5_FAMILY;
+#else
+    return false;
+#endif
+}
+
 kernel_status kernel_find_chain(const char *name, size_t *index)
 {
     kernel_status status = kernel_find(STAGE_SHA256, name, index);
-    if (!name && SHA256_KERNELS[*index].beside && is_cheap(&SHA256_KERNELS[*index], PAIR)) {
+    if (!name && SHA256_KERNELS[*index].beside && !is_chain_best_alone() && is_cheap(&SHA256_KERNELS[*index], PAIR)) {
         *index = SHANI;
     }
     return status;
@@ -369,5 +390,10 @@ double kernel_chunk_share(size_t index)
     if (index == SHANI) {
         return is_cheap(kernel, PAIR) ? 1 : PAIR_SHARE;
     }
-    return kernel->beside && is_cheap(kernel, BESIDE) ? 1 : 0;
+    return kernel->beside && !is_chain_best_alone() && is_cheap(kernel, BESIDE) ? 1 : 0;
+}
+
+bool kernel_is_scan_cheap(size_t index)
+{
+    return SHA256_KERNELS[index].searching && is_cheap(&SHA256_KERNELS[index], PAIR);
 }

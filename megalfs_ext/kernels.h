@@ -346,6 +346,8 @@ kernel_status kernel_find(stage which, const char *name, size_t *index);
 kernel_status kernel_find_chain(const char *name, size_t *index);
 /* The best share of chunk bytes to hash in the file's loop, on this CPU.  */
 double kernel_chunk_share(size_t index);
+/* Whether a single thread is fastest with `sha256_chain_scan`, on this CPU.  */
+bool kernel_is_scan_cheap(size_t index);
 extern const cdc_kernel CDC_KERNELS[];
 extern const sha256_kernel SHA256_KERNELS[];
 extern const blake3_kernel BLAKE3_KERNELS[];

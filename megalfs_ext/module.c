@@ -858,7 +858,8 @@ static PyObject *py_chain_loop(PyObject *module, PyObject *arguments)
     if (!PyArg_ParseTuple(arguments, "z:chain_loop", &name) || find_chain_kernel(name, &index) < 0) {
         return NULL;
     }
-    return Py_BuildValue("di", kernel_chunk_share(index), SHA256_KERNELS[index].sixteen ? SHA256_LANES : 2);
+    return Py_BuildValue("diN", kernel_chunk_share(index), SHA256_KERNELS[index].sixteen ? SHA256_LANES : 2,
+                         PyBool_FromLong(kernel_is_scan_cheap(index)));
 }
 
 static PyMethodDef METHODS[] = {

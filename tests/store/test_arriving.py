@@ -21,7 +21,13 @@ from megalfs.store.cutting import SLOT_BYTES
 from megalfs.store.ingest import ChainThread, hash_file
 
 SIZES = [3, 5 * MIB + 1, 70, DEFAULT_PROFILE.min, 9 * MIB, 11]  # four windows
-PROCESSORS = {"Zen": (1, 2), "Ice Lake": (1, 16), "Skylake": (0, 16), "Alder Lake": (0.7, 2)}
+PROCESSORS = {
+    "Zen 3": (1, 2, True),
+    "Zen 5": (0, 16, True),
+    "Ice Lake": (1, 16, False),
+    "Skylake": (0, 16, False),
+    "Alder Lake": (0.7, 2, False),
+}
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +67,7 @@ def processor(request, monkeypatch, model):
     class Hasher(megalfs_ext.ChainHasher):
         def __init__(self):
             super().__init__()
-            self.chunk_share, self.lanes = PROCESSORS[request.param]
+            self.chunk_share, self.lanes, self.is_scan_cheap = PROCESSORS[request.param]
 
     monkeypatch.setattr(megalfs_ext, "ChainHasher", Hasher)
 

@@ -70,13 +70,16 @@ def test_every_column_is_right(tmp_path: Path, size: int) -> None:
 
 @pytest.mark.parametrize("lanes", [2, 16])
 @pytest.mark.parametrize("share", [0, 0.7, 1])
-def test_the_manifest_does_not_depend_on_which_thread_hashes_the_chunks(tmp_path, monkeypatch, share, lanes):
+@pytest.mark.parametrize("is_scan_cheap", [False, True])
+def test_the_manifest_does_not_depend_on_which_thread_hashes_the_chunks(
+    tmp_path, monkeypatch, share, lanes, is_scan_cheap
+):
     """Each kind of processor has its own share and window size."""
 
     class Hasher(megalfs_ext.ChainHasher):
         def __init__(self):
             super().__init__()
-            self.chunk_share, self.lanes = share, lanes
+            self.chunk_share, self.lanes, self.is_scan_cheap = share, lanes, is_scan_cheap
 
     size = 5 * SLOT_BYTES + 12345
     (tmp_path / "file").write_bytes(random_bytes(size))
