@@ -50,6 +50,7 @@ class User:
         self.home, self.address, self.kept = home, f"127.0.0.1:{port}", {}
         self.named = set()  # the models that were loaded through the node, pulled or kept
         self.forgotten = set()  # the directories that an earlier root has pulled
+        self.rewritten = set()  # directories that a client has written to since their last pull
         environ = {
             "HF_ENDPOINT": hub.url,
             "HF_HOME": str(home / ".cache/huggingface"),
@@ -201,6 +202,8 @@ class Models(Walk):
             has_xet=endpoint is not None,
         )
         self.check_files(found, name, pattern)
+        if directory:
+            user.rewritten.add(f"{directory}/")
 
     def load(self, user, name):
         user.named.add(name)
@@ -278,6 +281,7 @@ class Models(Walk):
             with self.no_second_download(user):
                 user.megalfs.ok("pull", f"hf://{name}", "-o", directory, "--force")
             self.check_files(directory, name)
+            user.rewritten.discard(f"{directory}/")
 
     def reinstall(self, user, _):
         """The root or its index is lost. The user's files stay."""
@@ -433,7 +437,8 @@ class Models(Walk):
         """Nothing counts as lost, and nothing stays behind once every model is removed."""
         run = user.megalfs.ok
         for line in run("ls").out.splitlines():
-            assert "kept as" in line or not re.search("missing|changed", line), line
+            lost = "missing|changed" if user.rewritten.isdisjoint(line.split()) else "missing"
+            assert "kept as" in line or not re.search(lost, line), line
         run("verify")
         for name in user.kept:
             run("drop", f"hf://{name}")
