@@ -7,7 +7,8 @@ DEPS := $(VENV)/.deps
 READY := $(VENV)/.ready
 RIVALS := $(VENV)/.rivals
 C_FILES := $(wildcard megalfs_ext/*.c megalfs_ext/*.h megalfs_ext/programs/*.c)
-COMPILED := $(C_FILES) $(wildcard megalfs/core/*.py megalfs/core/swarm/*.py)
+SCHEDULER := megalfs/engine/protocol megalfs/engine/swarm/core
+COMPILED := $(C_FILES) $(wildcard $(SCHEDULER:=/*.py))
 SIM_SEEDS ?= 300
 FUZZ_SECONDS ?= 60
 ROUNDS ?= 500
@@ -50,9 +51,9 @@ $(DEPS): pyproject.toml setup.py
 # pip built the kernels only. This takes a minute, as it does after every change of the scheduler.
 $(READY): $(DEPS) $(COMPILED)
 	@echo "megalfs: compiling the kernels and the scheduler"
-	@rm -f megalfs/core/*.so megalfs/core/swarm/*.so  # a stale module would hide its source
+	@rm -f $(SCHEDULER:=/*.so)  # a stale module would hide its source
 	@$(BIN)/python setup.py --quiet build_ext --inplace
-	@for each in megalfs/core/*.so megalfs/core/swarm/*.so; do [ ! -e "$$each" ] || touch "$$each"; done  # newer than their sources: see conftest.py
+	@for each in $(SCHEDULER:=/*.so); do [ ! -e "$$each" ] || touch "$$each"; done  # newer than their sources: see conftest.py
 	@touch $@
 
 # megalfs is installed already, so pip installs only the extra's packages.
@@ -112,7 +113,7 @@ bench-swarm: $(READY) $(RIVALS)  ## many receivers on shaped links, compared wit
 	$(BIN)/python bench/bench_growth.py
 
 sim: $(READY)  ## SIM_SEEDS simulated swarms with loss and crashes; then 64, 1,000 and 10,000 nodes (half an hour)
-	SIM_SEEDS=$(SIM_SEEDS) $(BIN)/python -m pytest -q $(wildcard tests/core/*/test_sim*.py) tests/core/swarm/test_gateways.py tests/node/pull/test_growing.py
+	SIM_SEEDS=$(SIM_SEEDS) $(BIN)/python -m pytest -q $(wildcard tests/*/*/core/test_sim*.py) tests/engine/swarm/core/test_gateways.py tests/engine/pull/test_growing.py
 	$(BIN)/python bench/sim.py
 
 soak: $(READY)  ## ROUNDS of kill -9 at random moments, random walks of users, then MINUTES of a cluster with random faults; SEED repeats a run

@@ -32,15 +32,17 @@ sanitize = SANITIZE if os.environ.get("MEGALFS_SANITIZE") else []
 
 # Modules that run for every message and piece. Message types stay Python: msgspec implements them in C.
 SCHEDULER = [
-    f"megalfs/core/{module}.py"
-    for module in (
-        *("bitfield", "codec", "swarm/availability", "swarm/fetching", "swarm/gateways", "swarm/grants"),
-        *("swarm/meter", "swarm/news", "swarm/peer", "swarm/picker", "swarm/pieces", "swarm/promises"),
-        *("swarm/importing", "swarm/serving", "swarm/state", "swarm/swarm", "swarm/uploads"),
-    )
+    *(f"megalfs/engine/protocol/{module}.py" for module in ("bitfield", "codec", "meter")),
+    *(
+        f"megalfs/engine/swarm/core/{module}.py"
+        for module in (
+            *("availability", "fetching", "gateways", "grants", "importing", "news", "peer", "picker"),
+            *("pieces", "promises", "serving", "state", "swarm", "uploads"),
+        )
+    ),
 ]
 METADATA_ONLY = {"egg_info", "dist_info", "sdist"}  # pip asks for these first
-LIBRARY = "megalfs.core._scheduler"
+LIBRARY = "megalfs.engine.swarm.core._scheduler"
 KERNELS = "megalfs_ext._kernels"
 STARTER = "megalfs_ext.agent-starter"  # a program, not a module
 IS_RELEASE = bool(os.environ.get("MEGALFS_RELEASE"))

@@ -28,8 +28,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 import megalfs_ext
-from megalfs.core.chunker import chunk_buffer
-from megalfs.formats.profile import DEFAULT_PROFILE
+from megalfs.engine.chunk.chunker import chunk_buffer
+from megalfs.engine.formats.profile import DEFAULT_PROFILE
 
 KIB = 1024
 BF16_BYTES = 2

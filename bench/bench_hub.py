@@ -47,9 +47,9 @@ BERT_LAYER_MIB = 24
 BARE_LOOP = """
 import sys, tempfile, time
 from megalfs.buffers import read_buffer
-from megalfs.net import reach
-from megalfs.net.webseed import Origin
-from megalfs.store.ingest import hash_file
+from megalfs.engine.net import reach
+from megalfs.engine.net.web.webseed import Origin
+from megalfs.engine.publish.ingest import hash_file
 
 reach.name([sys.argv[1]])
 origin, buffer = Origin(sys.argv[1], proxies={}), read_buffer(4 << 20)

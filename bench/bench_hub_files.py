@@ -31,7 +31,7 @@ from common import PeakMemory, free_port, machine, table
 from hf_clients import HfClient, hf_client
 from stand_in_hub import StandInHub
 
-from megalfs.net.limiter import RateLimiter
+from megalfs.engine.net.limiter import RateLimiter
 
 SHARED_BYTES_PER_S = 20e6 / 8
 DATA_SET = "acme/images"

@@ -37,8 +37,8 @@ from helpers_lfs import Person, received
 from processes import wait_until
 from real.gitea import running_gitea
 
-from megalfs.formats.ids import Oid
-from megalfs.formats.pointer import Pointer
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.formats.pointer import Pointer
 
 CASES = ("loopback", "thin", "second", "small", "forge", "forge-small")
 FILES = 4

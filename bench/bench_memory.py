@@ -36,10 +36,10 @@ def make_manifest(path: Path) -> None:
     """The encoded manifest of 140 GB in chunks of 250,000 bytes."""
     from bench_scheduler import PIECE_BYTES, PIECES
 
-    from megalfs.formats.ids import Oid
-    from megalfs.formats.layout import Plain
-    from megalfs.formats.manifest_fields import EncodedManifest
-    from megalfs.formats.profile import DEFAULT_PROFILE
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.formats.layout import Plain
+    from megalfs.engine.formats.manifest_fields import EncodedManifest
+    from megalfs.engine.formats.profile import DEFAULT_PROFILE
 
     size = PIECES * PIECE_BYTES
     made = EncodedManifest.of(
@@ -59,12 +59,12 @@ def hold_a_pull(path: Path, seconds: float) -> None:
     """Simulates a pull without payload or sockets, and prints the peak memory of this process."""
     import bench_scheduler
 
-    for module in ("megalfs.cli.pull", "megalfs.node.pull.command"):
+    for module in ("megalfs.cli.pull", "megalfs.engine.pull.command"):
         importlib.import_module(module)
-    from megalfs.core.manifest import Manifest
-    from megalfs.core.proof import open_proof
-    from megalfs.net.sinks import GRANULE_BYTES, GranuleBuffer
-    from megalfs.node.pull.prover import Prover
+    from megalfs.engine.chunk.manifest import Manifest
+    from megalfs.engine.chunk.proof import open_proof
+    from megalfs.engine.net.peer.sinks import GRANULE_BYTES, GranuleBuffer
+    from megalfs.engine.pull.blob.prover import Prover
 
     imported = peak_mb()
     manifest = Manifest.decode(path.read_bytes())

@@ -25,9 +25,9 @@ from pathlib import Path
 HERE = Path(__file__).parent.parent
 TENSOR_BYTES = 16 << 20
 PUBLISH = (
-    "import sys; from pathlib import Path; from megalfs.store.root import Root;"
-    "from megalfs.store.blobs import Store;"
-    "from megalfs.store.ingest import publish;"
+    "import sys; from pathlib import Path; from megalfs.engine.store.root import Root;"
+    "from megalfs.engine.store.blobs import Store;"
+    "from megalfs.engine.publish.ingest import publish;"
     "p = publish(Store(Root.open(Path(sys.argv[2]), create=True)), Path(sys.argv[1]), is_signed=True);"
     "print(p.oid, p.chunks)"
 )

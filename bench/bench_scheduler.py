@@ -3,7 +3,7 @@
 Prints the share of one core that the core's Python takes (issue: under 5 %), the time of one event of each
 kind, and the memory of one swarm. No bytes move: the harness plays the driver and the 64 lanes, which share
 the link evenly. A lane finishes granules of 1 MiB; what all of them finished is reported together every 5 ms, as
-in megalfs/node/reports.py.
+in megalfs/engine/swarm/reports.py.
 
     python bench/bench_scheduler.py [--seconds 5]
 """
@@ -20,15 +20,15 @@ from random import Random
 
 import numpy as np
 
-from megalfs.core.bitfield import Bitfield, Run
-from megalfs.core.messages import HaveAll, HaveRuns
-from megalfs.core.swarm.effects import Cancel, Fetch, PeerId
-from megalfs.core.swarm.params import SwarmParams
-from megalfs.core.swarm.peer import PeerKind
-from megalfs.core.swarm.swarm import Swarm
-from megalfs.core.topology import Tier
-from megalfs.formats.ids import ManifestId
-from megalfs.net.sinks import GRANULE_BYTES, REPORT_INTERVAL_S
+from megalfs.engine.formats.ids import ManifestId
+from megalfs.engine.net.peer.sinks import GRANULE_BYTES, REPORT_INTERVAL_S
+from megalfs.engine.protocol.bitfield import Bitfield, Run
+from megalfs.engine.protocol.messages import HaveAll, HaveRuns
+from megalfs.engine.protocol.topology import Tier
+from megalfs.engine.swarm.core.effects import Cancel, Fetch, PeerId
+from megalfs.engine.swarm.core.params import SwarmParams
+from megalfs.engine.swarm.core.peer import PeerKind
+from megalfs.engine.swarm.core.swarm import Swarm
 
 PIECES = 560_000
 PIECE_BYTES = 250_000

@@ -7,7 +7,7 @@ lost and arrives 0.2 s later. In racks, 32 nodes share one trunk with an eighth 
 
 Efficiency is the bound divided by the time of the last full-bandwidth node, from its own start. There are two bounds:
 the fluid one (size over the seeder's link rate), and one with store and forward of pieces (Kumar and Ross). Seconds are
-CPU time of one process. The scheduler's seconds are spent in calls into megalfs/core, and each such call is an event.
+CPU time of one process. The scheduler's seconds are spent in calls into its core, and each such call is an event.
 
 The simulation checks all effects: nothing unverified is announced or served, and nothing held is fetched. It checks a
 node's state after one step in 200. At the end, every live node must be complete.

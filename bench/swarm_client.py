@@ -18,15 +18,15 @@ from pathlib import Path
 
 from megalfs.cli.main import GC_THRESHOLD
 from megalfs.config import load
-from megalfs.core.signing import SigningKey
-from megalfs.core.sources import Sources
-from megalfs.formats.hostport import HostPort
-from megalfs.node import hub
-from megalfs.node.api import run_pull
-from megalfs.node.http import server as http_server  # noqa: F401 - loaded before the word: 16 machines would load it side by side
-from megalfs.node.pull.request import PullOptions
-from megalfs.store.blobs import Store
-from megalfs.store.root import Root
+from megalfs.engine.api import run_pull
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.node.http import server as http_server  # noqa: F401 - loaded before the word: 16 machines would load it side by side
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.engine.swarm import peers as hub
 
 LINGER_S_MAX = 900.0
 

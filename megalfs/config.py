@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from msgspec import Struct
 
+from megalfs.engine.formats.text import decode_text
 from megalfs.errors import ConfigError, NotFoundError, UsageError
-from megalfs.formats.text import decode_text
 
 if TYPE_CHECKING:
-    from megalfs.core.node_key import NodeKey
-    from megalfs.core.repos.announcements import NodeAddress
-    from megalfs.core.sources import Sources
-    from megalfs.formats.hostport import HostPort
+    from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.engine.protocol.sources import Sources
+    from megalfs.git.repos.core.announcements import NodeAddress
 
 Proof = Literal["auto", "always"]
 LinkMode = Literal["auto", "hard", "sym", "copy"]
@@ -190,7 +190,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     @property
     def sources(self) -> Sources:
         """The sources that every pull asks."""
-        from megalfs.core.sources import Sources
+        from megalfs.engine.protocol.sources import Sources
 
         return Sources(peers=self.peers, trackers=self.trackers, origins=self.origins, keys=self.trusted_keys)
 
@@ -284,7 +284,7 @@ def _word(value: object) -> str:
 
 
 def _host_port(text: str) -> HostPort:
-    from megalfs.formats.hostport import HostPort
+    from megalfs.engine.formats.hostport import HostPort
 
     return HostPort.parse(text)
 
@@ -295,7 +295,7 @@ def parse_peer(text: str) -> HostPort:
     Raises:
         UsageError: anything else.
     """
-    from megalfs.formats.hostport import HostPort
+    from megalfs.engine.formats.hostport import HostPort
 
     found = HostPort.parse(text.removeprefix("http://").removesuffix("/"), default_port=7427)
     if not found.port:
@@ -309,14 +309,14 @@ def parse_url(text: str) -> str:
     Raises:
         UsageError: anything else.
     """
-    from megalfs.core.link import parse_http_url
+    from megalfs.engine.protocol.link import parse_http_url
 
     return parse_http_url(text if "://" in text or ":" not in text else f"http://{text}")
 
 
 def parse_origin(text: str) -> str:
     """As `parse_url`, or `s3://BUCKET/PREFIX`; raises UsageError."""
-    from megalfs.core.link import S3_SCHEME, parse_s3_url
+    from megalfs.engine.protocol.link import S3_SCHEME, parse_s3_url
 
     return parse_s3_url(text) if text.startswith(S3_SCHEME) else parse_url(text)
 
@@ -345,19 +345,19 @@ def _network(text: str) -> str:
 
 
 def _key(text: str) -> NodeKey:
-    from megalfs.core.node_key import NodeKey
+    from megalfs.engine.protocol.node_key import NodeKey
 
     return NodeKey.parse(text)
 
 
 def _node_address(text: str) -> NodeAddress:
-    from megalfs.core.repos.announcements import NodeAddress
+    from megalfs.git.repos.core.announcements import NodeAddress
 
     return NodeAddress.parse(text)
 
 
 def _kept_name(text: str) -> str:
-    from megalfs.core.keep import parse_kept_name
+    from megalfs.keep.core.keep import parse_kept_name
 
     return parse_kept_name(text)
 

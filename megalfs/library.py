@@ -21,30 +21,30 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
 
 from megalfs.config import KEYS, Settings, load, parse_duration, proxies, root_path
-from megalfs.core.excerpt import Numbers, Share
-from megalfs.core.link import Link
-from megalfs.core.sources import Sources
-from megalfs.core.tally import Snapshot
+from megalfs.engine.disk.files import one_spelling
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.formats.profile import Profile
+from megalfs.engine.net.event_loop import EventLoop, run_apart, run_loop
+from megalfs.engine.net.threads import StopSignal, start_daemon
+from megalfs.engine.node.control import SeedOptions, close_unpublished, hand_over
+from megalfs.engine.node.local_node import own_addresses
+from megalfs.engine.protocol.link import Link
+from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.protocol.tally import Snapshot
+from megalfs.engine.publish import unpublishing
+from megalfs.engine.publish.publishing import PublishedLink, publish_link, size_of
+from megalfs.engine.pull.request import WAIT_LOST_S, WAIT_PEERS_S, PulledFile, PullOptions, PullSummary
+from megalfs.engine.store.blobs import Store, store_for_pull
+from megalfs.engine.store.path_marks import unpublished_paths
+from megalfs.engine.store.root import Root
 from megalfs.errors import CancelledByUserError, ConfigError, NotFoundError, UsageError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
-from megalfs.formats.profile import Profile
-from megalfs.node.control import SeedOptions, close_unpublished, hand_over
-from megalfs.node.event_loop import EventLoop, run_apart, run_loop
-from megalfs.node.local_node import own_addresses
-from megalfs.node.pull.hf_target import HfAccess
-from megalfs.node.pull.request import WAIT_LOST_S, WAIT_PEERS_S, PulledFile, PullOptions, PullSummary
-from megalfs.node.threads import StopSignal, start_daemon
-from megalfs.store import unpublishing
-from megalfs.store.blobs import Store, store_for_pull
-from megalfs.store.files import one_spelling
-from megalfs.store.path_marks import unpublished_paths
-from megalfs.store.publishing import PublishedLink, publish_link, size_of
-from megalfs.store.root import Root
+from megalfs.hub.core.excerpt import Numbers, Share
+from megalfs.hub.pull.target import HfAccess
 
 if TYPE_CHECKING:
-    from megalfs.core.node_key import NodeKey
-    from megalfs.node.api import NodeInfo
+    from megalfs.engine.api import NodeInfo
+    from megalfs.engine.protocol.node_key import NodeKey
 
 __all__ = [
     "Node",
@@ -301,7 +301,7 @@ def _keys(texts: Sequence[str], root: str | os.PathLike[str] | None) -> list[str
     """Replaces the names of `megalfs name set` by their keys."""
     if all(text == "all" or str(text).startswith(("did:", "12D3KooW")) for text in texts):
         return list(texts)
-    from megalfs.store.repos import Repos
+    from megalfs.git.repos.table import Repos
 
     with closing(Repos(Root.open(_root_path(root), create=True))) as repos:
         return [str(repos.nodes.names().get(text, text)) for text in texts]
@@ -316,7 +316,7 @@ async def pull_here(
     on_progress: Progress | None = None,
 ) -> PullSummary:
     """Runs one pull in this process. It stops cleanly when it is cancelled or `on_progress` raises."""
-    from megalfs.git.lfs.pull import pull_targets
+    from megalfs.git.lfs.worktree.pull import pull_targets
 
     assert options.hf is not None
     include, exclude = options.hf.include, options.hf.exclude
@@ -551,8 +551,8 @@ class Node:
             raise
 
     def _serve(self, ready: Future[NodeInfo]) -> None:
+        from megalfs.engine.api import PULL_PORTS, run_node
         from megalfs.git.lfs.service import git_services
-        from megalfs.node.api import PULL_PORTS, run_node
 
         async def serve() -> None:
             loop, stop = asyncio.get_running_loop(), asyncio.Event()

@@ -23,15 +23,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.config import proxies, root_path
-from megalfs.core.hf import HfFile, HfRepo, is_commit
-from megalfs.core.pathrules import work_tree_fault
-from megalfs.core.tally import Snapshot
+from megalfs.engine.api import open_weights
+from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.protocol.pathrules import work_tree_fault
+from megalfs.engine.protocol.tally import Snapshot
+from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.store.blobs import store_for_pull
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
-from megalfs.library import Progress, Texts, blocking, listed, pull_here, settings_with
-from megalfs.node.api import open_weights
-from megalfs.node.hf.login import hf_token
-from megalfs.node.pull.hf_lookup import HfLookup
-from megalfs.node.pull.hf_target import (
+from megalfs.hub.cache.cache import HfCache, is_set
+from megalfs.hub.core.values import HfFile, HfRepo, is_commit
+from megalfs.hub.login import hf_token
+from megalfs.hub.pull.lookup import HfLookup
+from megalfs.hub.pull.target import (
     HF_SCHEME,
     HfAccess,
     HfListing,
@@ -40,12 +43,9 @@ from megalfs.node.pull.hf_target import (
     clients_use_cache,
     is_refusal,
 )
-from megalfs.node.pull.hf_weights import HfWeights
-from megalfs.node.pull.request import PullOptions
-from megalfs.node.threads import in_daemon_thread
-from megalfs.store.blobs import store_for_pull
-from megalfs.store.hf_cache import HfCache, is_set
-from megalfs.tensors import Tensors, TensorSlice, loader
+from megalfs.hub.pull.tensors import Tensors, TensorSlice, loader
+from megalfs.hub.pull.weights import HfWeights
+from megalfs.library import Progress, Texts, blocking, listed, pull_here, settings_with
 
 __all__ = [
     "DryRunFileInfo",

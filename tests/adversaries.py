@@ -26,14 +26,14 @@ import numpy as np
 from msgspec.structs import replace
 from processes import Done, Megalfs, Running, is_ready_at, wait_until
 
-from megalfs.core.manifest import Manifest
-from megalfs.core.messages import Join
-from megalfs.formats.ids import Oid
-from megalfs.formats.manifest_fields import SEGMENT_BYTES
-from megalfs.net.limiter import RateLimiter
-from megalfs.store.blobs import Store
-from megalfs.store.ingest import hash_file
-from megalfs.store.root import Root
+from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.formats.manifest_fields import SEGMENT_BYTES
+from megalfs.engine.net.limiter import RateLimiter
+from megalfs.engine.protocol.messages import Join
+from megalfs.engine.publish.ingest import hash_file
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 
 MIB = 1 << 20
 MODEL_SEED = 20_240_817
@@ -266,11 +266,11 @@ def serve_bad_disk(node: Megalfs, path: Path, manifest: Manifest) -> Running:
 
 def withhold(chunk: str) -> None:
     """Behaves normally, but ignores requests for one chunk or any part of it."""
-    from megalfs.core.bitfield import Run
-    from megalfs.core.swarm.effects import PeerId
-    from megalfs.node import swarms
-    from megalfs.node.driver import SwarmDriver
-    from megalfs.node.http.sending import ServedFile
+    from megalfs.engine.node.http.sending import ServedFile
+    from megalfs.engine.protocol.bitfield import Run
+    from megalfs.engine.swarm import swarms
+    from megalfs.engine.swarm.core.effects import PeerId
+    from megalfs.engine.swarm.driver import SwarmDriver
 
     class Withholding(SwarmDriver):
         def _serve(self, peer: PeerId, first: int, count: int) -> None:
@@ -287,8 +287,8 @@ def withhold(chunk: str) -> None:
 
 def send_false_proofs(_: str) -> None:
     """Sends correct bytes, but a wrong proof before the parts of a chunk."""
-    from megalfs.net.lanes import proof_of_run
-    from megalfs.node import driver
+    from megalfs.engine.net.peer.lanes import proof_of_run
+    from megalfs.engine.swarm import driver
 
     def false_proof(*arguments: Any) -> bytes:
         return bytes(octet ^ 1 for octet in proof_of_run(*arguments))
@@ -298,8 +298,8 @@ def send_false_proofs(_: str) -> None:
 
 def send_false_parts(true_path: str) -> None:
     """Sends the proofs of the true file, followed by the bytes of its own copy."""
-    from megalfs.net.lanes import proof_of_run
-    from megalfs.node import driver
+    from megalfs.engine.net.peer.lanes import proof_of_run
+    from megalfs.engine.swarm import driver
 
     true_fd = os.open(true_path, os.O_RDONLY)
 
@@ -311,7 +311,7 @@ def send_false_parts(true_path: str) -> None:
 
 def insist(_: str) -> None:
     """Goes on serving a file that does not fit its manifest."""
-    from megalfs.store.open_blob import OpenBlob
+    from megalfs.engine.store.open_blob import OpenBlob
 
     def spoil(self: OpenBlob) -> None:
         """Does nothing."""
@@ -321,9 +321,9 @@ def insist(_: str) -> None:
 
 def count_chunks(_: str) -> None:
     """Numbers pieces by chunk, as nodes did before parts existed, and ignores how peers number them."""
-    from megalfs.core import parts
-    from megalfs.net.session import Session
-    from megalfs.node.driver import SwarmDriver
+    from megalfs.engine.chunk import parts
+    from megalfs.engine.net.peer.session import Session
+    from megalfs.engine.swarm.driver import SwarmDriver
 
     parts.PART_BYTES_MAX = 1 << 30
     joined = SwarmDriver.joined
@@ -336,7 +336,7 @@ def count_chunks(_: str) -> None:
 
 def decline(_: str) -> None:
     """Offers the manifest, but does not join the swarm on request."""
-    from megalfs.node.swarms import Swarms
+    from megalfs.engine.swarm.swarms import Swarms
 
     def open_swarm(self: Swarms, join: Join) -> None:
         return None
@@ -346,9 +346,9 @@ def decline(_: str) -> None:
 
 def send_false_differences(_: str) -> None:
     """Sends wrong deltas against a version that both ends have, and ignores requests to stop."""
-    from megalfs.net.session import Session
-    from megalfs.node.bases import SwarmBases
-    from megalfs.store.bases import Bases
+    from megalfs.engine.net.peer.session import Session
+    from megalfs.engine.store.bases import Bases
+    from megalfs.engine.swarm.bases import SwarmBases
 
     read, offered = Bases.read, SwarmBases.offered
 
@@ -381,8 +381,8 @@ ODDITIES = {
 async def run_odd(root: Path, oddity: str, argument: str) -> None:
     """Runs a node with one of the oddities."""
     from megalfs.config import load
-    from megalfs.formats.hostport import HostPort
-    from megalfs.node.api import NodeInfo, run_node
+    from megalfs.engine.api import NodeInfo, run_node
+    from megalfs.engine.formats.hostport import HostPort
 
     ODDITIES[oddity](argument)
 

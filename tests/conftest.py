@@ -12,7 +12,7 @@ from helpers_p2p import P2pNode
 from hypothesis import HealthCheck, find, settings, strategies
 from processes import Megalfs
 
-from megalfs import core
+from megalfs import engine
 from megalfs.cli.main import GC_THRESHOLD
 
 pytest_plugins = ["temporary"]
@@ -32,7 +32,7 @@ settings.load_profile("seeded")
 
 def pytest_sessionstart() -> None:
     """A compiled module shadows its source, so tests would miss changes made since the build."""
-    for compiled in Path(core.__file__).parent.rglob("*.so"):
+    for compiled in Path(engine.__file__).parent.rglob("*.so"):
         source = compiled.with_name(compiled.name.partition(".")[0] + ".py")
         if source.exists() and source.stat().st_mtime > compiled.stat().st_mtime:
             pytest.exit(f"{source.name} was changed after it was compiled: `make` compiles it again", 1)
@@ -54,8 +54,8 @@ def pytest_collection() -> Iterator[None]:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Files that wait for processes start first. Pure tests come last, and keep the cores busy until the end."""
-    pure = [Path(__file__).parent / name for name in ("core", "ext", "formats")]
-    items.sort(key=lambda item: (item.path.name not in LONGEST, any(map(item.path.is_relative_to, pure))))
+    pure = {"core", "chunk", "ext", "formats", "protocol"}
+    items.sort(key=lambda item: (item.path.name not in LONGEST, item.path.parent.name in pure))
 
 
 @pytest.fixture(autouse=True)

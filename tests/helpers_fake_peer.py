@@ -14,18 +14,26 @@ import pytest
 from helpers_p2p import Listener, P2pNode, TlsPeer
 from msgspec.structs import replace
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.announcements import FileBody, NodeBody, announce
-from megalfs.core.repos.bundle_protocol import CHUNK_BYTES, BundleRequest, Chunk, Done, Start, decode, encode
-from megalfs.core.repos.gossip_frames import Announce
-from megalfs.core.repos.gossip_frames import decode as decode_frame
-from megalfs.core.repos.gossip_frames import encode as encode_frame
-from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
-from megalfs.core.signing import SigningKey
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.stream import PeerLink, Stream
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import MegalfsError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
-from megalfs.net.p2p.stream import PeerLink, Stream
+from megalfs.git.repos.core.announcements import FileBody, NodeBody, announce
+from megalfs.git.repos.core.bundle_protocol import (
+    CHUNK_BYTES,
+    BundleRequest,
+    Chunk,
+    Done,
+    Start,
+    decode,
+    encode,
+)
+from megalfs.git.repos.core.gossip_frames import Announce
+from megalfs.git.repos.core.gossip_frames import decode as decode_frame
+from megalfs.git.repos.core.gossip_frames import encode as encode_frame
+from megalfs.git.repos.core.repo_state import BundleRef, RepoState, SignedState
 
 WAIT_S = 60.0
 

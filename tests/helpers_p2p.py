@@ -15,24 +15,24 @@ from processes import READY_S_MAX, Done, Megalfs, Running, may_be_bare, wait_unt
 
 from megalfs.cli.repo import repo_fields
 from megalfs.config import load
-from megalfs.core.node_key import NodeKey
-from megalfs.core.signing import SigningKey
+from megalfs.engine.api import NodeInfo, run_node
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net import reach
+from megalfs.engine.net.peer.certificates import server_context
+from megalfs.engine.net.peer.connection import Connection
+from megalfs.engine.net.peer.quic import QuicCarrier
+from megalfs.engine.net.peer.stream import Handler, IsAllowed, PeerLink, Reception
+from megalfs.engine.net.peer.tls import TlsCarrier
+from megalfs.engine.net.sockets import cannot_listen
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError
-from megalfs.formats.hostport import HostPort
+from megalfs.git.helpers.service import repo_layer
+from megalfs.git.repos.p2p import P2pOptions
 from megalfs.git.repos.push_log import read_pushes
-from megalfs.git.repos.service import repo_layer
-from megalfs.net import reach
-from megalfs.net.p2p.certificates import server_context
-from megalfs.net.p2p.connection import Connection
-from megalfs.net.p2p.quic import QuicCarrier
-from megalfs.net.p2p.stream import Handler, IsAllowed, PeerLink, Reception
-from megalfs.net.p2p.tls import TlsCarrier
-from megalfs.net.sockets import cannot_listen
-from megalfs.node.api import NodeInfo, run_node
-from megalfs.node.p2p import P2pOptions
-from megalfs.store.blobs import Store
-from megalfs.store.repos import Repos
-from megalfs.store.root import Root
+from megalfs.git.repos.table import Repos
 
 
 class Listener:

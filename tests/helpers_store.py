@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from megalfs.core.manifest import Manifest
-from megalfs.store.blobs import Store
-from megalfs.store.ingest import publish
-from megalfs.store.root import Root
+from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.publish.ingest import publish
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 
 REPOSITORY = Path(__file__).parent.parent
 DEADLINE_S = 20.0

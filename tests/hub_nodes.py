@@ -13,17 +13,17 @@ from processes import Reply, ask
 from stand_in_hub import Repository
 
 from megalfs.config import Settings
-from megalfs.core.hf import HfRepo
+from megalfs.engine.api import http_server
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.node.node import PeerNode
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.engine.swarm.questions import Held, WantedBlob
 from megalfs.errors import MegalfsError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
-from megalfs.node.api import http_server
-from megalfs.node.hf.gateway import HubGateway
-from megalfs.node.node import PeerNode
-from megalfs.node.questions import Held, WantedBlob
-from megalfs.store.blobs import Store
-from megalfs.store.hf_cache import HfCache
-from megalfs.store.root import Root
+from megalfs.hub.cache.cache import HfCache
+from megalfs.hub.core.values import HfRepo
+from megalfs.hub.proxy.gateway import HubGateway
 
 
 @asynccontextmanager

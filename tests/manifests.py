@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 
 import megalfs_ext
-from megalfs.core.chunker import chunk_buffer
-from megalfs.core.manifest import Manifest
-from megalfs.formats.digests import digests_from_bytes
-from megalfs.formats.ids import Oid
-from megalfs.formats.profile import DEFAULT_PROFILE, Profile
+from megalfs.engine.chunk.chunker import chunk_buffer
+from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.formats.digests import digests_from_bytes
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.formats.profile import DEFAULT_PROFILE, Profile
 
 
 def publish(blob: bytes, profile: Profile = DEFAULT_PROFILE) -> Manifest:

@@ -12,19 +12,19 @@ from typing import Any
 from processes import Reply, ask
 
 from megalfs.config import Settings
-from megalfs.core.keep import Keeping
-from megalfs.formats.hostport import HostPort
-from megalfs.net.hf import Hub
-from megalfs.node.api import http_server
-from megalfs.node.hf.kept_models import HubNames
-from megalfs.node.keeper import Keeper
-from megalfs.node.node import PeerNode, ServiceFactory
-from megalfs.node.pull.hf_target import HfAccess
-from megalfs.node.threads import in_daemon_thread
-from megalfs.store.blobs import Store
-from megalfs.store.hf_cache import HfCache
-from megalfs.store.publishing import PublishedLink, publish_link
-from megalfs.store.root import Root
+from megalfs.engine.api import http_server
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.node.node import PeerNode, ServiceFactory
+from megalfs.engine.publish.publishing import PublishedLink, publish_link
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.hub.cache.cache import HfCache
+from megalfs.hub.client import Hub
+from megalfs.hub.pull.target import HfAccess
+from megalfs.keep.core.keep import Keeping
+from megalfs.keep.keeper import Keeper
+from megalfs.keep.kept_models import HubNames
 
 
 @asynccontextmanager

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from megalfs.net.sealed import LANE_MAGIC
+from megalfs.engine.net.peer.sealed import LANE_MAGIC
 
 BLOCK_BYTES = 64 << 10
 LANE_BYTES = 1 << 20

@@ -21,10 +21,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from random import Random
 from urllib.parse import parse_qs, quote, unquote, urlsplit
 
-from megalfs.formats.layout import Tensor
-from megalfs.formats.safetensors import write_header
-from megalfs.net import reach
-from megalfs.net.limiter import RateLimiter
+from megalfs.engine.formats.layout import Tensor
+from megalfs.engine.formats.safetensors import write_header
+from megalfs.engine.net import reach
+from megalfs.engine.net.limiter import RateLimiter
 
 LARGE = (".safetensors", ".bin", ".gguf")
 OWNER, READER = "hf_owner", "hf_reader"

@@ -11,12 +11,12 @@ from typing import TypeVar
 from msgspec import Struct
 
 from megalfs.config import Settings
-from megalfs.core.signing import SigningKey
-from megalfs.formats.hostport import HostPort
-from megalfs.net import reach
-from megalfs.node.node import PeerNode
-from megalfs.store.blobs import Store
-from megalfs.store.root import Root
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net import reach
+from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 
 __all__ = ["EVIL", "as_stranger", "call"]
 

@@ -30,7 +30,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_sessionfinish(session: pytest.Session) -> None:
     if DIRECTORY in session.config.stash and not session.testsfailed:
         remove(session.config.stash[DIRECTORY])
-        # Killed nodes leave empty marks of their ports. A running node holds a lock on its mark (`net/reach.py`).
+        # Killed nodes leave empty marks of their ports. A running node locks its mark (`engine/net/reach.py`).
         for mark in Path("/var/tmp").glob("megalfs-*/ports/*"):
             with suppress(OSError), mark.open() as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -53,7 +53,7 @@ def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
 
 
 def remove(directory: Path) -> None:
-    """Removes a directory, and the indexes that its roots keep in /var/tmp (see `store/root.py`)."""
+    """Removes a directory, and the indexes that its roots keep in /var/tmp (see `engine/store/root.py`)."""
     for parent, folders, files in os.walk(directory):
         with suppress(OSError):
             for folder in (Path(parent, name) for name in folders):

@@ -16,27 +16,78 @@ PACKAGE = REPOSITORY / "megalfs"
 MODULES = sorted(PACKAGE.rglob("*.py"))
 FUNCTION_LINES_MAX = 70
 
-# For each layer, the other parts of megalfs it may import. Unlisted modules may import nothing from megalfs.
+# The folders of the engine. Each imports only those before it.
+ENGINE = [
+    f"engine.{name}"
+    for name in (
+        *("formats", "protocol", "chunk", "disk", "store", "net", "publish", "writing"),
+        *("swarm", "node", "pull", "api"),
+    )
+]
+BASICS = {"errors", "version", "config", "buffers"}
+# For each layer, the other layers that it may import. Unlisted modules may import nothing from megalfs.
 ALLOWED = {
-    "core": {"core", "formats", "errors"},
-    "formats": {"formats", "errors"},
-    "store": {"store", "core", "formats", "errors", "config", "buffers"},
-    "net": {"net", "core", "formats", "errors", "config", "buffers"},
-    "node": {"node", "store", "net", "core", "formats", "errors", "config", "buffers"},
-    "cli": {"cli", "git", "node", "store", "net", "core", "formats", "errors", "config"},
-    "git": {"git", "node", "store", "net", "core", "formats", "errors", "config"},
-    "errors": set(),
-    "buffers": set(),
-    "config": {"core", "formats", "errors"},
+    **{layer: {*ENGINE[:place], *BASICS} for place, layer in enumerate(ENGINE)},
+    "engine.net": {*ENGINE[:4], *BASICS},
+    "hub": {*ENGINE, *BASICS},
+    "git": {*ENGINE, *BASICS},
+    "send": {*ENGINE, *BASICS},
+    "keep": {"hub", *ENGINE, *BASICS},
+    "cli": {"hub", "git", "keep", "send", *ENGINE, *BASICS},
+    "library": {"hub", "git", "keep", *ENGINE, *BASICS},
+    "models": {"library", "hub", *ENGINE, *BASICS},
+    "config": {*ENGINE[:3], "errors"},
     "__main__": {"cli"},
-    "version": set(),
     "__init__": {"library", "models", "errors", "version"},
-    "models": {"library", "tensors", "node", "store", "core", "formats", "errors", "config"},
-    "tensors": {"node", "formats", "errors"},
-    "library": {"git", "node", "store", "core", "formats", "errors", "config"},
 }
-# Layers below `node` that know the kernels.
-KERNELS = {"core", "formats", "store", "net", "node", "cli", "git"}
+# Imports that still point the wrong way. This list may only shrink.
+EXCEPTIONS = {
+    ("config", "git.repos.core.announcements"),
+    ("config", "keep.core.keep"),
+    ("engine.api", "hub.cache.found"),
+    ("engine.api", "hub.cache.search"),
+    ("engine.api", "hub.core.model_files"),
+    ("engine.api", "hub.core.values"),
+    ("engine.api", "hub.others"),
+    ("engine.api", "hub.pull.lookup"),
+    ("engine.api", "hub.pull.target"),
+    ("engine.api", "hub.pull.weights"),
+    ("engine.node.answers", "hub.cache.found"),
+    ("engine.node.http.status", "keep.core.keep"),
+    ("engine.node.node", "git.repos.table"),
+    ("engine.node.node", "hub.cache.found"),
+    ("engine.node.node", "keep.core.fleet"),
+    ("engine.node.node", "keep.core.keep"),
+    ("engine.node.twins", "keep.core.fleet"),
+    ("engine.publish.audience", "git.repos.table"),
+    ("engine.publish.audience", "hub.cache.found"),
+    ("engine.publish.moves", "hub.cache.links"),
+    ("engine.publish.publishing", "hub.cache.found"),
+    ("engine.publish.publishing", "hub.cache.notes"),
+    ("engine.publish.scan", "hub.cache.notes"),
+    ("engine.pull.blob.placing", "hub.cache.search"),
+    ("engine.pull.blob.placing", "hub.cache.unsynced"),
+    ("engine.pull.command", "hub.pull.model"),
+    ("engine.pull.command", "hub.pull.target"),
+    ("engine.pull.from_disk", "hub.cache.cache"),
+    ("engine.pull.from_disk", "hub.cache.found"),
+    ("engine.pull.from_disk", "hub.cache.search"),
+    ("engine.pull.name_lookup", "hub.pull.target"),
+    ("engine.pull.request", "hub.core.excerpt"),
+    ("engine.pull.request", "hub.pull.target"),
+    ("engine.pull.targets", "hub.pull.target"),
+    ("engine.store.access", "git.repos.core.repoid"),
+    ("engine.store.holdings", "hub.cache.contents"),
+    ("engine.store.holdings", "hub.cache.links"),
+    ("engine.writing.removing", "hub.cache.directory"),
+    ("engine.writing.removing", "hub.cache.found"),
+    ("engine.writing.removing", "hub.cache.links"),
+    ("engine.writing.removing", "hub.cache.search"),
+    ("engine.writing.tree_directory", "hub.cache.found"),
+    ("git.lfs.copies", "keep.versions"),
+    ("git.lfs.worktree.pull", "hub.pull.target"),
+    ("hub.cache.found", "git.repos.table"),
+}
 # I/O, clocks, threads, randomness and logging are forbidden in code that a simulation must run.
 IMPURE = {
     "asyncio", "concurrent", "ctypes", "fcntl", "http", "io", "logging", "multiprocessing", "mmap", "os", "pathlib",
@@ -45,11 +96,22 @@ IMPURE = {
 }  # fmt: skip
 # What the pure layers may use from outside the standard library.
 PURE_LIBRARIES = {"numpy", "btclib_libsecp256k1", "cryptography", "msgspec", "_typeshed"}
-PURE = {"core", "formats"}
+PURE = {"core", "formats", "protocol", "chunk"}
 
 
-def layer_of(path: Path) -> str:
-    return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
+def name_of(path: Path) -> str:
+    """The module's name below `megalfs`."""
+    return ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
+
+
+def layer_of(name: str) -> str:
+    parts = name.split(".")
+    return ".".join(parts[: 2 if parts[0] == "engine" else 1])
+
+
+def is_pure(name: str) -> bool:
+    """`send/protocol.py` is a file, not the engine's folder."""
+    return bool(PURE & set(name.split("."))) and name != "send.protocol"
 
 
 def imports_of(nodes: list[ast.AST], path: Path) -> Iterator[tuple[int, str]]:
@@ -87,15 +149,22 @@ def modules() -> list[Module]:
 
 
 def test_imports_point_inward(modules: list[Module]) -> None:
+    known = {name_of(each.path) for each in modules}
+    wrong = set()
     for path, _, _, imports in modules:
-        layer = layer_of(path)
+        importer = name_of(path)
+        layer = layer_of(importer)
         for line, name in imports:
-            parts = name.split(".")
-            where = f"{path.relative_to(REPOSITORY)}:{line} imports {name}"
-            if parts[0] == "megalfs_ext":
-                assert layer in KERNELS, where
-            elif parts[0] == "megalfs" and len(parts) > 1 and parts[1] != "version":
-                assert {parts[1], ".".join(parts[1:3])} & ALLOWED.get(layer, set()), where
+            imported = name.removeprefix("megalfs.")
+            if name.startswith("megalfs_ext"):
+                assert layer not in {*BASICS, "library", "models", "__init__"}, f"{path}:{line}"
+            elif (
+                imported != name
+                and imported in known
+                and layer_of(imported) not in {layer, *ALLOWED.get(layer, ())}
+            ):
+                wrong.add((importer, imported))
+    assert wrong == EXCEPTIONS
 
 
 def test_no_import_cycles(modules: list[Module]) -> None:
@@ -137,20 +206,21 @@ def test_processes_are_started_in_one_place(modules: list[Module]) -> None:
             "git/gitcmd.py",
             "git/lfs_agent.py",
             "git/lfs_agent_login.py",
-            "node/hf/login.py",  # it runs only `hf`
-            "store/quota.py",  # it runs only `quota`
+            "hub/login.py",  # it runs only `hf`
+            "engine/disk/quota.py",  # it runs only `quota`
         }:
             assert "subprocess" not in {name for _, name in imports}, path
 
 
 def test_core_is_pure(modules: list[Module]) -> None:
     for path, _, nodes, imports in modules:
-        if layer_of(path) not in PURE:
+        if not is_pure(name_of(path)):
             continue
         for line, name in imports:
             where = f"{path.relative_to(REPOSITORY)}:{line} imports {name}"
             top = name.split(".")[0]
             assert not {name, top} & IMPURE, where
+            assert top != "megalfs" or is_pure(name) or name.split(".")[1] in {"errors", "version"}, where
             assert top in {"megalfs", "megalfs_ext"} | PURE_LIBRARIES | sys.stdlib_module_names, where
             assert top != "random" or is_only_random_class(nodes), where
         for node in nodes:

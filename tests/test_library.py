@@ -19,9 +19,9 @@ from processes import REPOSITORY, ask, environment
 
 import megalfs
 from megalfs import Snapshot
-from megalfs.core.signing import SigningKey
+from megalfs.engine.net.limiter import RateLimiter
+from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import UsageError
-from megalfs.net.limiter import RateLimiter
 
 PAGE = REPOSITORY / "docs" / "library.md"
 SIZE = 3_000_000  # some ten chunks

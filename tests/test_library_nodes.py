@@ -8,9 +8,9 @@ import pytest
 from processes import environment
 
 import megalfs
-from megalfs.node import control
-from megalfs.store import root as roots
-from megalfs.store.root import Root
+from megalfs.engine.node import control
+from megalfs.engine.store import root as roots
+from megalfs.engine.store.root import Root
 
 
 @pytest.mark.parametrize("closed", [0, 1])

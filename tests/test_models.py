@@ -28,8 +28,8 @@ from tqdm import tqdm
 
 import megalfs
 from megalfs.errors import SpaceError
-from megalfs.net.hf import Hub
-from megalfs.store.hf_cache import HfCache
+from megalfs.hub.cache.cache import HfCache
+from megalfs.hub.client import Hub
 
 WEIGHTS = model_bytes(3 * MIB)
 FILES = {"config.json": b"{}", "a/model.safetensors": WEIGHTS, "README.md": b"x"}
@@ -64,8 +64,8 @@ def test_calls_written_for_huggingface_hub_work_unchanged(hub: StandInHub, tmp_p
 def test_single_files_need_no_api(
     hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusal: int
 ) -> None:
-    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
-    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
+    monkeypatch.setattr("megalfs.hub.client.TRIES_MAX", 1)
+    monkeypatch.setattr("megalfs.hub.outage.BRIEF_S", 0.0)
     monkeypatch.setenv("MEGALFS_HUB_UPSTREAM", hub.url)
     hub.refuses, hub.refusal, hub.refuses_below, hub.limit_headers = 10**6, refusal, "/api/models/", {}
     for name, content in FILES.items():
@@ -99,7 +99,7 @@ def test_cached_files_are_used_offline_and_while_the_hub_is_down(
         changed.setenv("HF_HUB_OFFLINE", "1")
         assert megalfs.hf_hub_download("acme/minilm", "config.json") == f"{place}/config.json"
     assert len(hub.requests) == asked
-    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
+    monkeypatch.setattr("megalfs.hub.outage.BRIEF_S", 0.0)
     hub.is_down = True
     assert megalfs.snapshot_download("acme/minilm") == place
     with pytest.raises(megalfs.TemporaryError):
@@ -123,8 +123,8 @@ def test_the_result_is_the_commit_that_was_pulled(hub: StandInHub, monkeypatch: 
 def test_a_directory_that_lacks_the_model_is_no_result(
     hub: StandInHub, monkeypatch: pytest.MonkeyPatch, is_listed: bool
 ) -> None:
-    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
-    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
+    monkeypatch.setattr("megalfs.hub.client.TRIES_MAX", 1)
+    monkeypatch.setattr("megalfs.hub.outage.BRIEF_S", 0.0)
 
     def fail(*_: object) -> bytes:
         raise megalfs.TemporaryError("the Hub has gone")
@@ -410,8 +410,8 @@ def test_a_local_dir_of_a_client_is_pulled_offline(
 def test_an_endpoint_without_a_node_is_named_in_the_hint(
     hub: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
-    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
+    monkeypatch.setattr("megalfs.hub.client.TRIES_MAX", 1)
+    monkeypatch.setattr("megalfs.hub.outage.BRIEF_S", 0.0)
     hub.is_down = True
     with pytest.raises(megalfs.TemporaryError) as raised:
         megalfs.pull("hf://acme/minilm")
@@ -533,7 +533,7 @@ def test_a_dangling_cache_names_its_goal(hub, tmp_path, link):
 
 
 def test_an_outage_returns_the_newer_commit_of_a_plain_client(hub, tmp_path, monkeypatch):
-    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
+    monkeypatch.setattr("megalfs.hub.outage.BRIEF_S", 0.0)
     monkeypatch.setenv("MEGALFS_HUB_UPSTREAM", hub.url)
     megalfs.snapshot_download("acme/minilm")
     new = fill_cache(tmp_path / "hf/hub", "acme/minilm", hub.add("acme/minilm", FILES | {"new": b"1"}))

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 PROGRAM = """
-import sys, megalfs.cli.main, megalfs.git.repos.service, megalfs.git.repos.direct
+import sys, megalfs.cli.main, megalfs.git.helpers.service, megalfs.git.helpers.direct
 megalfs.cli.main.make_parser()
 print(*sys.modules)
 """
@@ -16,5 +16,5 @@ OPTIONAL = (
 
 def test_optional_parts_are_not_imported() -> None:
     loaded = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True).split()
-    assert "megalfs.git.repos.service" in loaded
+    assert "megalfs.git.helpers.service" in loaded
     assert [name for name in loaded if re.match(OPTIONAL, name)] == []

@@ -44,10 +44,10 @@ PATIENCE = REPOSITORY / "tests" / "patient" / "sitecustomize.py"
 PATIENT = {"PYTHONPATH": f"{REPOSITORY}{os.pathsep}{PATIENCE.parent}"}  # commands with it run that file first
 ENTRIES = {
     "megalfs": "megalfs.cli.main",
-    "git-remote-p2p": "megalfs.git.repos.remote_helper",
-    "git-remote-megalfs": "megalfs.git.repos.remote_helper",
-    "git-remote-gittorrent": "megalfs.git.repos.gittorrent_helper",
-    "git-remote-mega": "megalfs.git.repos.remote_helper",
+    "git-remote-p2p": "megalfs.git.helpers.remote_helper",
+    "git-remote-megalfs": "megalfs.git.helpers.remote_helper",
+    "git-remote-gittorrent": "megalfs.git.helpers.gittorrent_helper",
+    "git-remote-mega": "megalfs.git.helpers.remote_helper",
     "git-remote-mango": "megalfs.git.mango.mango_helper",
 }
 CLIENT = """\
@@ -321,8 +321,8 @@ def _import_everything() -> None:
 def _warm_libraries() -> None:
     """Builds the parsers, and fills the caches of `re` and OpenSSL. Otherwise each command does that again."""
     from megalfs.cli import main
-    from megalfs.core.signing import SigningKey
-    from megalfs.net.p2p.certificates import client_context
+    from megalfs.engine.net.peer.certificates import client_context
+    from megalfs.engine.protocol.signing import SigningKey
 
     gettext.find = cache(gettext.find)
     main.make_parser().parse_args(["--root", "root", "pull", "target", "-o", "file", "--json"])

@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from typing import TypeAlias
 
     from megalfs.cli.context import Context
-    from megalfs.core.excerpt import Numbers
-    from megalfs.core.node_key import NodeKey
-    from megalfs.core.repos.announcements import NodeAddress
-    from megalfs.formats.hostport import HostPort
-    from megalfs.formats.profile import Profile
+    from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.formats.profile import Profile
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.git.repos.core.announcements import NodeAddress
+    from megalfs.hub.core.excerpt import Numbers
 
     # What `add_subparsers` returns; argparse has no public name for it.
     Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"  # noqa: SLF001 - see above
@@ -261,7 +261,7 @@ def add_sharing(parser: argparse.ArgumentParser, *, listen_help: str) -> None:
 
 def host_port(text: str) -> HostPort:
     """`HOST:PORT`; port 0 means any free port."""
-    from megalfs.formats.hostport import HostPort
+    from megalfs.engine.formats.hostport import HostPort
 
     return _parsed(HostPort.parse, text)
 
@@ -289,7 +289,7 @@ def origin(text: str) -> str:
 
 def bucket(text: str) -> str:
     """`s3://BUCKET/PREFIX`."""
-    from megalfs.core.link import parse_s3_url
+    from megalfs.engine.protocol.link import parse_s3_url
 
     return _parsed(parse_s3_url, text)
 
@@ -304,7 +304,7 @@ def node_key(text: str) -> NodeKey | KeyName:
     """`did:key:z...`, `12D3KooW...`, or the name of a key."""
     if not text.startswith(("did:", "12D3KooW")):
         return KeyName(text)
-    from megalfs.core.node_key import NodeKey
+    from megalfs.engine.protocol.node_key import NodeKey
 
     return _parsed(NodeKey.parse, text)
 
@@ -324,7 +324,7 @@ def readers(given: Sequence[NodeKey | None]) -> list[NodeKey] | None:
 
 def node_address(text: str) -> NodeAddress:
     """`did:key:z...@HOST:PORT`."""
-    from megalfs.core.repos.announcements import NodeAddress
+    from megalfs.git.repos.core.announcements import NodeAddress
 
     return _parsed(NodeAddress.parse, text)
 
@@ -338,14 +338,14 @@ def word(text: str) -> str:
 
 def kept_name(text: str) -> str:
     """A published name that a machine can keep."""
-    from megalfs.core.keep import parse_kept_name
+    from megalfs.keep.core.keep import parse_kept_name
 
     return _parsed(parse_kept_name, text)
 
 
 def numbers(text: str) -> Numbers:
     """`0-39`, or `0,4,8-11`."""
-    from megalfs.core.excerpt import Numbers
+    from megalfs.hub.core.excerpt import Numbers
 
     return _parsed(Numbers.parse, text)
 
@@ -366,7 +366,7 @@ def seconds(text: str) -> float:
 
 def chunk_size(text: str) -> Profile:
     """The profile with this average chunk size, in binary units: `128K` or `1M`."""
-    from megalfs.formats.profile import Profile
+    from megalfs.engine.formats.profile import Profile
 
     return _parsed(Profile.sized, text)
 

@@ -12,8 +12,8 @@ from megalfs.errors import BusyError, NotFoundError
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.core.node_key import NodeKey
-    from megalfs.core.signing import SigningKey
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.engine.protocol.signing import SigningKey
 
 
 def add_commands(commands: Commands) -> None:
@@ -76,8 +76,8 @@ def _show(context: Context) -> int:
 def _new_cluster(context: Context) -> int:
     import secrets
 
-    from megalfs.net.sealed import SECRET_BYTES
-    from megalfs.store.files import map_os_errors, write_new
+    from megalfs.engine.disk.files import map_os_errors, write_new
+    from megalfs.engine.net.peer.sealed import SECRET_BYTES
 
     path = context.args.file.absolute()
     with map_os_errors(f"cannot write {str(path)!r}"):
@@ -90,8 +90,8 @@ def _new_cluster(context: Context) -> int:
 
 
 def _export(context: Context) -> int:
+    from megalfs.engine.disk.files import map_os_errors, write_new
     from megalfs.git.repos.server import ssh_public_key
-    from megalfs.store.files import map_os_errors, write_new
 
     private, path = _load(context), context.args.ssh.absolute()
     with map_os_errors(f"cannot write the key {str(path)!r}"):
@@ -108,8 +108,8 @@ def _export(context: Context) -> int:
 
 def _import_nostr(context: Context) -> int:
     """Reads the key from the terminal or stdin, because all users of a machine can see arguments."""
-    from megalfs.formats import bech32
-    from megalfs.store.note_authors import keep_nostr_key
+    from megalfs.git.board.core import bech32
+    from megalfs.git.board.note_authors import keep_nostr_key
 
     if sys.stdin.isatty():
         from getpass import getpass

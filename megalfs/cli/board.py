@@ -21,13 +21,13 @@ from megalfs.errors import NotAuthorisedError, NotFoundError, UsageError
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.core.node_key import NodeKey
-    from megalfs.core.repos.board import Author, Board, Item
-    from megalfs.core.repos.drafts import Draft
-    from megalfs.core.repos.notes import Note
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.git.board.core.board import Author, Board, Item
+    from megalfs.git.board.core.drafts import Draft
+    from megalfs.git.board.core.notes import Note
+    from megalfs.git.board.table import RepoNotes
     from megalfs.git.repos.origin import CurrentRepo
-    from megalfs.store.notes import RepoNotes
-    from megalfs.store.repos import Repo, Repos
+    from megalfs.git.repos.table import Repo, Repos
 
 WAKE_S_MAX = 0.1  # do not wait for a busy node: it soon checks the table anyway
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200c\u200d\ufeff"))  # soft hyphen, joiners, byte order mark
@@ -79,7 +79,7 @@ class Workspace:
     @classmethod
     def opened(cls, context: Context) -> closing[Workspace]:
         """For a `with` statement."""
-        from megalfs.store.repos import Repos
+        from megalfs.git.repos.table import Repos
 
         repos = Repos(context.root(create=True))
         try:
@@ -95,7 +95,7 @@ class Workspace:
     @property
     def board(self) -> Board:
         """All issues and patches."""
-        from megalfs.core.repos.board import fold
+        from megalfs.git.board.core.board import fold
 
         return fold(self.notes.all(), self.notes.maintainers)
 
@@ -121,7 +121,7 @@ class Workspace:
 
     def write(self, draft: Draft) -> Note:
         """Signs and stores a note, and asks the node to announce it."""
-        from megalfs.store.note_authors import load_note_author
+        from megalfs.git.board.note_authors import load_note_author
 
         root = self._context.root(create=True)
         name = self._context.args.persona or (self.tree.user if self.tree else "")
@@ -143,7 +143,7 @@ class Workspace:
 
     def wake(self) -> bool:
         """Asks the node of this root to exchange notes with its peers. Returns whether a node runs."""
-        from megalfs.node.local_node import wake_node
+        from megalfs.engine.node.local_node import wake_node
 
         is_running = wake_node(self._context.root(create=True), timeout_s=WAKE_S_MAX)
         if not is_running:
@@ -392,7 +392,7 @@ def show_line(context: Context, workspace: Workspace, identity: str) -> None:
 
 
 def _comment(context: Context) -> int:
-    from megalfs.core.repos.drafts import comment
+    from megalfs.git.board.core.drafts import comment
 
     with Workspace.opened(context) as workspace:
         item = workspace.find(context.args.id)
@@ -402,19 +402,19 @@ def _comment(context: Context) -> int:
 
 
 def _close(context: Context) -> int:
-    from megalfs.core.repos.drafts import close
+    from megalfs.git.board.core.drafts import close
 
     return _write_note(context, close)
 
 
 def _reopen(context: Context) -> int:
-    from megalfs.core.repos.drafts import reopen
+    from megalfs.git.board.core.drafts import reopen
 
     return _write_note(context, reopen)
 
 
 def _label(context: Context) -> int:
-    from megalfs.core.repos.drafts import label
+    from megalfs.git.board.core.drafts import label
 
     return _write_note(
         context, lambda item: label(item, context.args.words, is_undone=context.args.undo), author_may=False
@@ -422,8 +422,8 @@ def _label(context: Context) -> int:
 
 
 def _hide(context: Context) -> int:
-    from megalfs.core.repos.board import find_id
-    from megalfs.core.repos.drafts import hide
+    from megalfs.git.board.core.board import find_id
+    from megalfs.git.board.core.drafts import hide
 
     with Workspace.opened(context) as workspace:
         workspace.check(None)

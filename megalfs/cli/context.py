@@ -12,10 +12,10 @@ from msgspec import Struct, field
 if TYPE_CHECKING:
     from megalfs.cli.ui import Ui
     from megalfs.config import Settings
-    from megalfs.core.node_key import NodeKey
-    from megalfs.store.blobs import Store
-    from megalfs.store.hf_search import Places
-    from megalfs.store.root import Root
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.root import Root
+    from megalfs.hub.cache.search import Places
 
 
 class Context(Struct, frozen=True):
@@ -40,13 +40,13 @@ class Context(Struct, frozen=True):
         Raises:
             NotFoundError: there is none and `create` is false.
         """
-        from megalfs.store.root import Root
+        from megalfs.engine.store.root import Root
 
         return Root.open(self.root_path, create=create)
 
     def store(self, *, create: bool) -> Store:
         """Opens the store of the root."""
-        from megalfs.store.blobs import Store
+        from megalfs.engine.store.blobs import Store
 
         self.show_warnings()
         return Store(self.root(create=create))
@@ -63,8 +63,8 @@ class Context(Struct, frozen=True):
         Raises:
             NotFoundError: neither node runs.
         """
+        from megalfs.engine.node.local_node import ask_machine, ask_node, running_node
         from megalfs.errors import NotFoundError
-        from megalfs.node.local_node import ask_machine, ask_node, running_node
 
         try:
             root = self.root(create=False)
@@ -82,8 +82,8 @@ class Context(Struct, frozen=True):
 
     def hub_caches(self) -> Places:
         """This user's directories of Hub models: the caches of the Hub's clients, and the setting `hub_caches`."""
-        from megalfs.store.hf_cache import HfCache
-        from megalfs.store.hf_search import Places
+        from megalfs.hub.cache.cache import HfCache
+        from megalfs.hub.cache.search import Places
 
         self.show_warnings()
         return Places.of(HfCache.of(self.environ), self.settings().hub_caches)
@@ -116,7 +116,7 @@ class Context(Struct, frozen=True):
         flags["share"] = False if given.get("no_share") else None
         settings, sources = load_with_sources(flags=flags, environ=self.environ, warn=self._warn_once)
         if settings.socks is not None:
-            from megalfs.net import socks
+            from megalfs.engine.net import socks
 
             socks.enforce()
         return settings, sources

@@ -24,7 +24,7 @@ from megalfs.git.lfs.doctor import Finding, examine
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
-    from megalfs.store.root import Root
+    from megalfs.engine.store.root import Root
 
 FREE_BYTES_MIN = 1 << 30
 FILES_MIN = 1024
@@ -97,7 +97,7 @@ def _kernels() -> Iterator[Finding]:
 
 
 def _scheduler() -> Finding:
-    found = find_spec("megalfs.core.swarm.swarm")
+    found = find_spec("megalfs.engine.swarm.core.swarm")
     if found is not None and found.origin is not None and found.origin.endswith(".py"):
         fix = "reinstall megalfs with a C compiler and mypy available"
         return Finding("scheduler", "note", "Python: a node with many peers takes more CPU", fix)
@@ -138,7 +138,7 @@ def _root(context: Context, path: Path) -> Iterator[Finding]:
 
 def _index(root: Root) -> Finding:
     """Opens the index. This tests the file system features that SQLite needs: locks, links, sync."""
-    from megalfs.store.blobs import Store
+    from megalfs.engine.store.blobs import Store
 
     with Store(root) as store:
         count, directory = store.count(), store.index.directory
@@ -166,7 +166,7 @@ def _nearest_parent(path: Path) -> Path:
 
 def _reflink(path: Path) -> Finding:
     """Tries to reflink a file from the root's file system into the current directory."""
-    from megalfs.store.link_file import link_file
+    from megalfs.engine.writing.link_file import link_file
 
     root, here = _nearest_parent(path), Path.cwd()
     fix = (
@@ -191,8 +191,8 @@ def _port() -> Finding:
 
 
 def _tracker(url: str) -> Finding:
-    from megalfs.net import reach
-    from megalfs.net.http import HttpClient, check_status
+    from megalfs.engine.net import reach
+    from megalfs.engine.net.web.http import HttpClient, check_status
 
     reach.name([url])
     try:

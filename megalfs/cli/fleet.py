@@ -25,7 +25,7 @@ from megalfs.errors import (
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.store.root import Root, RunningNode
+    from megalfs.engine.store.root import Root, RunningNode
 
 LOOK_S = 2.0
 
@@ -55,7 +55,7 @@ def _lone_tracker(context: Context) -> tuple[Root, RunningNode] | None:
 def _ask_to_forget(context: Context, name: str) -> dict[str, object]:
     """Asks through this machine's node or tracker, or else directly."""
     from megalfs.cli.keep import find_node
-    from megalfs.node.local_node import post_node
+    from megalfs.engine.node.local_node import post_node
 
     if not context.args.tracker:
         try:
@@ -70,10 +70,10 @@ def _ask_to_forget(context: Context, name: str) -> dict[str, object]:
 
 def _forget_directly(context: Context, name: str) -> dict[str, object]:
     """Calls the trackers from a node that does not listen, since `read_token` grants no write access."""
-    from megalfs.node.event_loop import run_loop
-    from megalfs.node.fleet import forget_at_trackers
-    from megalfs.node.node import PeerNode
-    from megalfs.store.blobs import store_for_pull
+    from megalfs.engine.net.event_loop import run_loop
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.store.blobs import store_for_pull
+    from megalfs.keep.fleet import forget_at_trackers
 
     async def forget() -> dict[str, object]:
         node = PeerNode(store, context.settings(), store.root.load_or_create_key())
@@ -101,7 +101,7 @@ def _forget(context: Context) -> int:
 
 
 def _fleet(context: Context) -> int:
-    from megalfs.core.fleet import SILENT_S
+    from megalfs.keep.core.fleet import SILENT_S
 
     if context.args.forget is not None:
         return _forget(context)
@@ -166,7 +166,7 @@ def watch_fleet(context: Context) -> Iterator[dict[str, Any]]:
 
 def _lacking(document: dict[str, Any], names: set[str]) -> list[str]:
     """The machines that lack something, followed by the requested names that no machine keeps yet."""
-    from megalfs.core.keep import without_channel
+    from megalfs.keep.core.keep import without_channel
 
     bad = {
         each["node"]
@@ -187,8 +187,8 @@ def _lacking(document: dict[str, Any], names: set[str]) -> list[str]:
 
 def _is_wanted(names: set[str], name: str) -> bool:
     """Asking for a name includes its channels. A Hub model may be among a machine's unnamed ones."""
-    from megalfs.core.fleet import PRIVATE
-    from megalfs.core.keep import HUB_NAMES, without_channel
+    from megalfs.keep.core.fleet import PRIVATE
+    from megalfs.keep.core.keep import HUB_NAMES, without_channel
 
     if name == PRIVATE and any(each.startswith(HUB_NAMES) for each in names):
         return True
@@ -206,7 +206,7 @@ def _model_line(model: dict[str, Any], states: list[str]) -> str:
 
 def _ask(context: Context) -> dict[str, Any]:
     """Gets a tracker's fleet document: through this machine's node, or directly with `read_token`."""
-    from megalfs.node.local_node import ask_node
+    from megalfs.engine.node.local_node import ask_node
 
     settings, error = context.settings(), None
     if not context.args.tracker:
@@ -232,7 +232,7 @@ def _ask(context: Context) -> dict[str, Any]:
 
 def _with_own_versions(context: Context, document: dict[str, Any]) -> dict[str, Any]:
     """Marks names as fetching where this root has published a newer version. No node has told the tracker of it."""
-    from megalfs.core.keep import without_channel
+    from megalfs.keep.core.keep import without_channel
 
     with suppress(MegalfsError), context.store(create=False) as store:
         names = store.names()
@@ -256,11 +256,11 @@ def _fetch_fleet(tracker: str, read_token: str) -> dict[str, Any]:
     """Requests the document from the tracker over HTTP, as a browser would."""
     from pathlib import Path
 
-    from megalfs.formats.text import decode_text
-    from megalfs.net import reach
-    from megalfs.net.http import HttpClient, check_status
-    from megalfs.node.local_node import ANSWER_BYTES_MAX
-    from megalfs.store.files import map_os_errors
+    from megalfs.engine.disk.files import map_os_errors
+    from megalfs.engine.formats.text import decode_text
+    from megalfs.engine.net import reach
+    from megalfs.engine.net.web.http import HttpClient, check_status
+    from megalfs.engine.node.local_node import ANSWER_BYTES_MAX
 
     reach.name([tracker])
     headers, url = {}, f"{tracker.rstrip('/')}/v1/fleet"

@@ -11,22 +11,22 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.keep import VERSIONS, parse_kept_name
+from megalfs.engine.disk.files import one_spelling, real_path
+from megalfs.engine.pull.targets import current_blob, find_blob
 from megalfs.errors import NotFoundError, UsageError
-from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
-from megalfs.node.pull.targets import current_blob, find_blob
-from megalfs.store.files import one_spelling, real_path
-from megalfs.store.hf_cache import HfCache
-from megalfs.store.hf_contents import ModelFile, files_of, model_folder
-from megalfs.store.hf_search import Places, candidate_folders, is_folder, models_in, repo_of
+from megalfs.hub.cache.cache import HfCache
+from megalfs.hub.cache.contents import ModelFile, files_of, model_folder
+from megalfs.hub.cache.search import Places, candidate_folders, is_folder, models_in, repo_of
+from megalfs.hub.pull.target import HF_SCHEME, HfTarget
+from megalfs.keep.core.keep import VERSIONS, parse_kept_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from contextlib import AbstractContextManager
 
     from megalfs.cli.context import Context
-    from megalfs.store.blobs import Store
-    from megalfs.store.index import Blob
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.index import Blob
 
 _DIGITS = re.compile(r"(?:sha256:)?([0-9a-f]{6,64})\Z")
 

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.cli.hf_models import Selection
-    from megalfs.core.manifest import Manifest
-    from megalfs.store.blobs import Store
-    from megalfs.store.gc import GcReport
-    from megalfs.store.index import Blob
+    from megalfs.engine.chunk.manifest import Manifest
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.index import Blob
+    from megalfs.engine.writing.gc import GcReport
 
 TARGET_HELP = "a file or directory, a published name, a link, or the first digits of a SHA-256"
 MODEL_HELP = f"{TARGET_HELP}; or a cached model as hf://org/name"
@@ -92,7 +92,7 @@ def _info(context: Context) -> int:
 
 def _model_facts(found: list[Selection], *, is_json: bool) -> dict[str, object]:
     """A file that several commits share counts once."""
-    from megalfs.store.hf_search import hub_name
+    from megalfs.hub.cache.search import hub_name
 
     every = [file for each in found for file in each.files]
     files = {file.real: file for file in every}.values()
@@ -111,8 +111,8 @@ def _blob_facts(store: Store, blob: Blob, *, is_json: bool) -> dict[str, object]
     from datetime import UTC, datetime
 
     from megalfs.cli.ls import access_lists, blob_row, names_by_oid
-    from megalfs.node.pull.targets import link_of
-    from megalfs.store.holdings import tree_of
+    from megalfs.engine.pull.targets import link_of
+    from megalfs.engine.store.holdings import tree_of
 
     with access_lists(store) as readers_of:
         facts = blob_row(blob, names_by_oid(store).get(str(blob.oid), []), readers_of(blob.oid))
@@ -179,7 +179,7 @@ def _verify(context: Context) -> int:
 def _repair(context: Context) -> int:
     from megalfs.cli.progress import HashProgress
     from megalfs.cli.verify import with_names
-    from megalfs.store.path_marks import unpack_found_log
+    from megalfs.engine.store.path_marks import unpack_found_log
 
     with context.store(create=False) as store:
         count = store.repair()
@@ -199,8 +199,8 @@ def _repair(context: Context) -> int:
 
 def _rm(context: Context) -> int:
     from megalfs.cli.keep import warn_if_kept
-    from megalfs.node.pull.targets import to_remove
-    from megalfs.store.removing import remove
+    from megalfs.engine.pull.targets import to_remove
+    from megalfs.engine.writing.removing import remove
 
     ui, args = context.ui, context.args
     with context.store(create=False) as store:
@@ -222,10 +222,10 @@ def _rm(context: Context) -> int:
 def _refuse_model(store: Store, target: str) -> None:
     """Refuses a model's `hf://` name, and the symlink to a kept directory. Other commands remove those."""
     from megalfs.cli.keep import drop_command
-    from megalfs.core.keep import HUB_SCHEME, parse_kept_name
-    from megalfs.node.pull.hf_target import HfTarget
-    from megalfs.store.hf_found import how_to_remove
-    from megalfs.store.versions import recorded_versions, version_with
+    from megalfs.hub.cache.found import how_to_remove
+    from megalfs.hub.pull.target import HfTarget
+    from megalfs.keep.core.keep import HUB_SCHEME, parse_kept_name
+    from megalfs.keep.versions import recorded_versions, version_with
 
     kept = None
     if is_of_hub := target.startswith(HUB_SCHEME):
@@ -245,9 +245,9 @@ def _refuse_original(store: Store, target: str) -> None:
     """A user who only wants to stop sharing must not lose the only copy."""
     import shlex
 
-    from megalfs.node.pull.targets import to_remove
-    from megalfs.store.removing import remove
-    from megalfs.store.unpublishing import first_original
+    from megalfs.engine.publish.unpublishing import first_original
+    from megalfs.engine.pull.targets import to_remove
+    from megalfs.engine.writing.removing import remove
 
     doomed = remove(store, to_remove(store, target), is_forced=True, is_dry=True).places
     if (original := first_original(store, doomed)) is not None:
@@ -264,11 +264,11 @@ def _freed(report: GcReport) -> str:
 
 
 def _gc(context: Context) -> int:
+    from megalfs.engine.store.path_marks import sweep_pulled
+    from megalfs.engine.writing.gc import collect
     from megalfs.git.lfs.objects import Objects
-    from megalfs.store.gc import collect
-    from megalfs.store.hf_found import left_in
-    from megalfs.store.hf_lists import sweep_lists
-    from megalfs.store.path_marks import sweep_pulled
+    from megalfs.hub.cache.found import left_in
+    from megalfs.hub.cache.lists import sweep_lists
 
     ui, is_dry = context.ui, bool(context.args.dry_run)
     with context.store(create=False) as store:
@@ -302,7 +302,7 @@ def _unpin(context: Context) -> int:
 
 
 def _set_pinned(context: Context, *, is_pinned: bool) -> int:
-    from megalfs.node.pull.targets import find_blob
+    from megalfs.engine.pull.targets import find_blob
 
     with context.store(create=False) as store:
         for blob in [find_blob(store, target) for target in context.args.targets]:

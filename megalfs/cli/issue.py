@@ -39,7 +39,7 @@ def _list(context: Context) -> int:
 
 
 def _new(context: Context) -> int:
-    from megalfs.core.repos.drafts import issue
+    from megalfs.git.board.core.drafts import issue
 
     with Workspace.opened(context) as workspace:
         note = workspace.write(issue(message_of(context), context.args.label))
@@ -50,7 +50,7 @@ def _new(context: Context) -> int:
 
 def _export(context: Context) -> int:
     """Writes each note once, to a file named by its id. So two exports never conflict."""
-    from megalfs.store.files import map_os_errors, write_atomic
+    from megalfs.engine.disk.files import map_os_errors, write_atomic
 
     directory: Path = context.args.directory
     with Workspace.opened(context) as workspace, map_os_errors(f"cannot write to {str(directory)!r}"):
@@ -67,8 +67,8 @@ def _export(context: Context) -> int:
 
 
 def _import(context: Context) -> int:
-    from megalfs.core.repos.broadcasts import as_nostr
-    from megalfs.store.files import map_os_errors
+    from megalfs.engine.disk.files import map_os_errors
+    from megalfs.git.board.core.broadcasts import as_nostr
 
     directory: Path = context.args.directory
     with Workspace.opened(context) as workspace:

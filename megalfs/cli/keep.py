@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.store.blobs import Store
+    from megalfs.engine.store.blobs import Store
 
 Post: TypeAlias = "Callable[..., dict[str, object]]"  # `post_node`, bound to one node
 ASK_S_MAX = 60.0
@@ -99,7 +99,7 @@ def _keep(context: Context) -> int:
 
 def find_node(context: Context) -> Post:
     """A function that posts to this root's node, or else to the machine-wide node that another user runs."""
-    from megalfs.node.local_node import post_machine, post_node, running_node
+    from megalfs.engine.node.local_node import post_machine, post_node, running_node
 
     try:
         root = context.root(create=False)
@@ -178,14 +178,14 @@ def _line(kept: dict[str, object]) -> str:
 
 def drop_command(name: str) -> str:
     """The command that unsubscribes from a kept name."""
-    from megalfs.core.keep import typed_name
+    from megalfs.keep.core.keep import typed_name
 
     return f"megalfs drop {shlex.quote(typed_name(name))}"
 
 
 def warn_if_kept(context: Context, store: Store, paths: Sequence[Path]) -> None:
     """Warns that removing or unpublishing the files of a kept version does not last."""
-    from megalfs.store.versions import version_with
+    from megalfs.keep.versions import version_with
 
     if (kept := version_with(store.root, paths)) is not None:
         context.ui.warn(f"the node restores and serves kept files; {drop_command(kept.name)} stops that")

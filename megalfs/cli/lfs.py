@@ -94,7 +94,7 @@ def _scope(context: Context) -> Scope:
 def _install(context: Context) -> int:
     from megalfs.errors import StoreError
     from megalfs.git.lfs.setup import git, install
-    from megalfs.git.lfs.worktree import WorkTree
+    from megalfs.git.lfs.worktree.worktree import WorkTree
 
     is_new = install(_scope(context))
     tree = WorkTree.find(Path.cwd())
@@ -119,12 +119,12 @@ def _uninstall(context: Context) -> int:
 
 
 def _init_repo(context: Context) -> int:
+    from megalfs.engine.net.event_loop import run_loop
     from megalfs.errors import NotFoundError
     from megalfs.git.lfs.init_repo import init_repository
     from megalfs.git.lfs.lookup import CONFIG_NAME
     from megalfs.git.lfs.setup import LFSCONFIG
-    from megalfs.git.lfs.worktree import WorkTree
-    from megalfs.node.event_loop import run_loop
+    from megalfs.git.lfs.worktree.worktree import WorkTree
 
     args, tree = context.args, WorkTree.find(Path.cwd())
     if tree is None:
@@ -156,8 +156,8 @@ def _init_repo(context: Context) -> int:
 
 def _tell_trackers(context: Context, trackers: Sequence[str], urls: Sequence[str]) -> None:
     """Announces previously pushed files to new trackers, if a running node has them."""
+    from megalfs.engine.node.local_node import post_node, running_node
     from megalfs.errors import MegalfsError
-    from megalfs.node.local_node import post_node, running_node
 
     try:
         root = context.root(create=False)
@@ -169,10 +169,10 @@ def _tell_trackers(context: Context, trackers: Sequence[str], urls: Sequence[str
 
 def _prune(context: Context) -> int:
     from megalfs.cli.ui import size_text
+    from megalfs.engine.node.local_node import post_node, running_node
     from megalfs.errors import UsageError
     from megalfs.git.lfs.prune import CHUNKS_SHOWN
-    from megalfs.git.lfs.worktree import WorkTree
-    from megalfs.node.local_node import post_node, running_node
+    from megalfs.git.lfs.worktree.worktree import WorkTree
 
     args, ui, root = context.args, context.ui, context.root(create=False)
     tree = WorkTree.find(Path.cwd())
@@ -217,7 +217,7 @@ def _prune(context: Context) -> int:
 
 def _token(context: Context) -> int:
     from megalfs.errors import UsageError
-    from megalfs.git.lfs.users import Users
+    from megalfs.git.lfs.server.users import Users
 
     name, users = context.args.name, Users(context.root(create=True))
     if name is None and context.args.revoke:
@@ -245,10 +245,10 @@ def _node(context: Context) -> int:
     """Serves like `node start`. It runs unattended, so it moves on from a busy port instead of failing."""
     settings = context.settings()
     from megalfs.cli.running import run_until_signal
-    from megalfs.formats.hostport import HostPort
+    from megalfs.engine.api import PULL_PORTS, run_node
+    from megalfs.engine.formats.hostport import HostPort
     from megalfs.git.lfs.idle import ends_alone
     from megalfs.git.lfs.service import git_services
-    from megalfs.node.api import PULL_PORTS, run_node
 
     # By default a node that pulls also shares, on all interfaces.
     host = settings.listen.host if settings.listen else "0.0.0.0" if settings.share else "127.0.0.1"  # noqa: S104

@@ -12,30 +12,30 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.cli.ui import age_text, count_text, share_text, size_text
-from megalfs.core.keep import VERSIONS, typed_name
+from megalfs.engine.disk.files import exists, real_path
+from megalfs.engine.disk.mounts import hangs, is_gone, real_unless_hanging
+from megalfs.engine.store.holdings import holdings, is_published_here, without_evicted
+from megalfs.engine.store.path_marks import is_found
+from megalfs.engine.store.root import REPOS_NAME
+from megalfs.engine.store.state import FileState, place_state
+from megalfs.engine.writing.gc import half_done
 from megalfs.errors import NotFoundError
-from megalfs.store.files import exists, real_path
-from megalfs.store.gc import half_done
-from megalfs.store.hf_directory import noted_directories, pulled_together
-from megalfs.store.hf_search import is_in_cache, models_in
-from megalfs.store.holdings import holdings, is_published_here, without_evicted
-from megalfs.store.mounts import hangs, is_gone, real_unless_hanging
-from megalfs.store.path_marks import is_found
-from megalfs.store.repos import Repos
-from megalfs.store.root import REPOS_NAME
-from megalfs.store.state import FileState, place_state
-from megalfs.store.versions import recorded_versions
+from megalfs.git.repos.table import Repos
+from megalfs.hub.cache.directory import noted_directories, pulled_together
+from megalfs.hub.cache.search import is_in_cache, models_in
+from megalfs.keep.core.keep import VERSIONS, typed_name
+from megalfs.keep.versions import recorded_versions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator
 
     from megalfs.cli.context import Context
-    from megalfs.formats.ids import Oid
-    from megalfs.store.blobs import Store
-    from megalfs.store.gc import HalfDone
-    from megalfs.store.hf_search import Model
-    from megalfs.store.holdings import Holding
-    from megalfs.store.index import Blob
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.holdings import Holding
+    from megalfs.engine.store.index import Blob
+    from megalfs.engine.writing.gc import HalfDone
+    from megalfs.hub.cache.search import Model
 
 
 def run_ls(context: Context) -> int:

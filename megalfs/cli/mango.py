@@ -40,7 +40,7 @@ def _new(context: Context) -> int:
 
 
 def _address(context: Context) -> int:
-    from megalfs.core.ethereum import address_of
+    from megalfs.git.mango.core.ethereum import address_of
 
     address = address_of(_account(context).secret())
     context.ui.answer({"address": address}, address)
@@ -48,8 +48,8 @@ def _address(context: Context) -> int:
 
 
 def _grant(context: Context, *, may_write: bool) -> int:
-    from megalfs.core.ethereum import parse_address
-    from megalfs.core.repos.snapshots import MangoUrl
+    from megalfs.git.mango.core.ethereum import parse_address
+    from megalfs.git.mango.core.snapshots import MangoUrl
 
     account, address = _account(context), parse_address(context.args.address)
     contract = account.contract(MangoUrl.parse(context.args.url).address)

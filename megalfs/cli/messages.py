@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from megalfs.cli.log import SentSummary
-from megalfs.node.events import EVENTS
+from megalfs.engine.swarm.events import EVENTS
 
 if TYPE_CHECKING:
     from megalfs.cli.ui import Ui

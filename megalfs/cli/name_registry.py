@@ -12,8 +12,8 @@ from megalfs.errors import ConfigError
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.node.registry.chain import NameChain
-    from megalfs.node.registry.resolver import NameResolver
+    from megalfs.git.bitcoin.chain import NameChain
+    from megalfs.git.bitcoin.resolver import NameResolver
 
 _STATES = {
     "reserved": "{name} is reserved; it is revealed in {blocks}",
@@ -33,14 +33,14 @@ def add_commands(commands: Commands) -> None:
 
 def _resolver(context: Context) -> AbstractContextManager[NameResolver]:
     from megalfs.config import api_proxies
-    from megalfs.node.registry.resolver import NameResolver
+    from megalfs.git.bitcoin.resolver import NameResolver
 
     return NameResolver.opened(context.root(create=True), context.settings(), api_proxies(context.environ))
 
 
 def _read_chain(context: Context, chain: NameChain) -> int:
     """Reads up to the tip, and returns its height."""
-    from megalfs.node.registry.chain import StillReadingError
+    from megalfs.git.bitcoin.chain import StillReadingError
 
     while True:
         try:
@@ -50,8 +50,8 @@ def _read_chain(context: Context, chain: NameChain) -> int:
 
 
 def _register(context: Context) -> int:
-    from megalfs.node.registry.registrar import Registrar, new_claim
-    from megalfs.store.repo_db import now_s
+    from megalfs.engine.store.repo_db import now_s
+    from megalfs.git.bitcoin.registrar import Registrar, new_claim
 
     root, name = context.root(create=True), context.args.name
     claim = new_claim(name, root.load_or_create_key().public)
@@ -75,8 +75,8 @@ def _register(context: Context) -> int:
 def _lookup(context: Context) -> int:
     from msgspec.structs import asdict
 
-    from megalfs.core.registry import SERVICE
-    from megalfs.node.event_loop import run_loop
+    from megalfs.engine.net.event_loop import run_loop
+    from megalfs.git.bitcoin.core import SERVICE
 
     with _resolver(context) as resolver:
         if resolver.chain is not None:

@@ -26,8 +26,8 @@ def add_commands(commands: Commands) -> None:
 def _list(context: Context) -> int:
     from msgspec.structs import asdict
 
-    from megalfs.formats.pack import PackReader
-    from megalfs.store.files import check_regular
+    from megalfs.engine.disk.files import check_regular
+    from megalfs.git.repos.core.pack import PackReader
 
     path: Path = context.args.file
     size = check_regular(path).st_size

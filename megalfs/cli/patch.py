@@ -25,9 +25,9 @@ from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, Temp
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.core.node_key import NodeKey
-    from megalfs.core.repos.board import Item
-    from megalfs.core.repos.versions import PatchVersion
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.git.board.core.board import Item
+    from megalfs.git.board.core.versions import PatchVersion
 
 
 def add_commands(commands: Commands) -> None:
@@ -49,7 +49,7 @@ def _list(context: Context) -> int:
 
 
 def _open(context: Context) -> int:
-    from megalfs.core.repos.drafts import patch
+    from megalfs.git.board.core.drafts import patch
 
     with Workspace.opened(context) as workspace:
         own = context.root(create=True).public_key()
@@ -84,7 +84,7 @@ def _head() -> tuple[str, str]:
 
 
 def _update(context: Context) -> int:
-    from megalfs.core.repos.drafts import update
+    from megalfs.git.board.core.drafts import update
 
     with Workspace.opened(context) as workspace:
         item, own = workspace.patch(context.args.id), context.root(create=True).public_key()
@@ -200,8 +200,8 @@ def _next_tip(branch: str, item: Item, tip: str) -> str:
 
 def _merge(context: Context) -> int:
     """Merges and pushes as a maintainer would. After a push, the receiving node marks the patch as merged."""
-    from megalfs.core.repos.drafts import merged
     from megalfs.errors import StoreError
+    from megalfs.git.board.core.drafts import merged
     from megalfs.git.gitcmd import git_as_user
 
     with Workspace.opened(context) as workspace:
@@ -302,8 +302,8 @@ def _absence(workspace: Workspace, item: Item) -> MegalfsError:
 
 def _fetch_elsewhere(workspace: Workspace, version: PatchVersion) -> None:
     """Fetches a patch that was made with another program, from the URLs that its author gave."""
+    from megalfs.engine.net.reach import check_unresolved
     from megalfs.git.gitcmd import git_as_user
-    from megalfs.net.reach import check_unresolved
 
     failure: MegalfsError = TemporaryError("the patch names no URL for its commits")
     # After `megalfs lfs install`, git rewrites p2p://... to megalfs::p2p://..., which counts as another protocol.

@@ -51,7 +51,7 @@ def as_persona(context: Context, argv: Sequence[str]) -> Context:
         persona.update_proxy()
     args.root, args.persona = persona.path, persona.name
     variable = {"MEGALFS_ROOT": str(persona.path)}
-    os.environ.update(variable)  # noqa: TID251 - for git and its helpers, and for `net/socks.py`
+    os.environ.update(variable)  # noqa: TID251 - for git and its helpers, and for `engine/net/socks.py`
     return type(context)(args, {**context.environ, **variable}, context.ui)
 
 

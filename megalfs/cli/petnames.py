@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.core.node_key import NodeKey
-    from megalfs.store.repos import Repos
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.git.repos.table import Repos
 
 
 def add_commands(commands: Commands) -> None:
@@ -44,7 +44,7 @@ def resolve_key_names(context: Context) -> None:
 def _key_named(context: Context, name: str) -> NodeKey:
     from contextlib import closing, suppress
 
-    from megalfs.store.repos import Repos
+    from megalfs.git.repos.table import Repos
 
     with suppress(NotFoundError, KeyError), closing(Repos(context.root(create=False))) as repos:
         key = repos.nodes.names()[name]
@@ -63,15 +63,15 @@ def _key_named(context: Context, name: str) -> NodeKey:
 def _open(context: Context) -> closing[Repos]:
     from contextlib import closing
 
-    from megalfs.store.repos import Repos
+    from megalfs.git.repos.table import Repos
 
     return closing(Repos(context.root(create=True)))
 
 
 def _set(context: Context) -> int:
     """Names a key. Changing the key needs `--yes`, since a name that changes silently cannot be trusted."""
-    from megalfs.core.node_key import NodeKey
-    from megalfs.formats.hostport import HostPort
+    from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.protocol.node_key import NodeKey
 
     name, (text, _, address) = context.args.name, context.args.key.partition("@")
     key = NodeKey.parse(text)

@@ -16,9 +16,9 @@ from megalfs.errors import UsageError
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
-    from megalfs.formats.ids import Oid
-    from megalfs.node.pull.request import PullOptions, PullSummary
-    from megalfs.store.blobs import Store
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.pull.request import PullOptions, PullSummary
+    from megalfs.engine.store.blobs import Store
 
 STDIN = Path("-")
 BLOCK_BYTES = 1 << 20
@@ -34,8 +34,8 @@ def save_stdin(context: Context, directory: Path) -> Path:
     """Copies stdin to a file below the directory. Equal input gets the same path."""
     import hashlib
 
-    from megalfs.store.files import map_os_errors, nonce, write_json
-    from megalfs.store.owner import Owner, machine_id
+    from megalfs.engine.disk.files import map_os_errors, nonce, write_json
+    from megalfs.engine.disk.owner import Owner, machine_id
 
     if sys.stdin.isatty():
         context.ui.note("reading stdin; ctrl-d ends it")
@@ -61,7 +61,7 @@ def with_stdin_saved(context: Context, paths: Sequence[Path]) -> list[Path]:
     """Replaces `-` by a copy of stdin that stays in the root."""
     if STDIN not in paths:
         return list(paths)
-    from megalfs.store.publishing import PIPED
+    from megalfs.engine.publish.publishing import PIPED
 
     saved = save_stdin(context, context.root(create=True).path / PIPED)
     return [saved if path == STDIN else path for path in dict.fromkeys(paths)]
@@ -71,7 +71,7 @@ def with_stdin_lines(targets: Sequence[str]) -> list[str]:
     """Replaces the TARGET `-` by the lines of stdin."""
     if "-" not in targets:
         return list(targets)
-    from megalfs.formats.text import decode_text
+    from megalfs.engine.formats.text import decode_text
 
     content = sys.stdin.buffer.read(TARGETS_BYTES_MAX + 1)
     if len(content) > TARGETS_BYTES_MAX:
@@ -95,7 +95,7 @@ def for_output(context: Context, store: Store, options: PullOptions) -> Iterator
 
     from msgspec.structs import replace
 
-    from megalfs.store.unpublishing import forget_files
+    from megalfs.engine.publish.unpublishing import forget_files
 
     async def admit(files: Mapping[Oid, int]) -> None:
         check_one_file(len(files))
@@ -123,7 +123,7 @@ def check_one_file(count: int) -> None:
 def write_stdout(summary: PullSummary) -> None:
     """Copies the pulled file to stdout."""
 
-    from megalfs.store.files import map_os_errors
+    from megalfs.engine.disk.files import map_os_errors
 
     check_one_file(len(summary.files))
     try:

@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.config import config_files
+from megalfs.engine.disk.files import Json, read_json, write_json
+from megalfs.engine.node.reload import reload
 from megalfs.errors import ConfigError, MegalfsError
-from megalfs.node.reload import reload
-from megalfs.store.files import Json, read_json, write_json
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
     from megalfs.config import Settings
-    from megalfs.node.node import PeerNode
-    from megalfs.store.root import Root
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.store.root import Root
 
 FILES_MAX = 65536
 GUARDED = ("allow_keys", "keep")  # their defaults open the node, and delete its models

@@ -14,7 +14,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Protocol, Self
 
 from megalfs.cli.ui import fit, plain, rate_text, share_text, size_text, time_text
-from megalfs.core.tally import LOGIN_PHASE, Snapshot
+from megalfs.engine.protocol.tally import LOGIN_PHASE, Snapshot
 
 if TYPE_CHECKING:
     from megalfs.cli.ui import Ui

@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from megalfs.cli.context import Context
     from megalfs.cli.progress import HashProgress
     from megalfs.cli.ui import Ui
-    from megalfs.core.link import Link
-    from megalfs.core.node_key import NodeKey
-    from megalfs.formats.profile import Profile
-    from megalfs.store.blobs import Store
-    from megalfs.store.publishing import PublishedLink, PublishedPath
+    from megalfs.engine.formats.profile import Profile
+    from megalfs.engine.protocol.link import Link
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.engine.publish.publishing import PublishedLink, PublishedPath
+    from megalfs.engine.store.blobs import Store
 
 
 def add_commands(commands: Commands) -> None:
@@ -75,7 +75,7 @@ def add_exclude(parser: argparse.ArgumentParser) -> None:
 def check_name(name: str | None, paths: Sequence[Path]) -> None:
     """Raises UsageError unless `--name` is valid and has one PATH."""
     if name is not None:
-        from megalfs.core.names import parse_name
+        from megalfs.engine.protocol.names import parse_name
 
         parse_name(name)
         if len(paths) != 1:
@@ -84,7 +84,7 @@ def check_name(name: str | None, paths: Sequence[Path]) -> None:
 
 def unpublished_here(context: Context) -> frozenset[str]:
     """The paths that the user unpublished. Creates no root."""
-    from megalfs.store.path_marks import unpublished_paths
+    from megalfs.engine.store.path_marks import unpublished_paths
 
     with suppress(NotFoundError):
         return unpublished_paths(context.root(create=False))
@@ -95,7 +95,7 @@ def _publish(context: Context) -> int:
     name: str | None = context.args.name
     if name is not None and context.args.version is not None and not context.args.paths:
         from megalfs.cli.versions import publish_version
-        from megalfs.core.names import parse_name
+        from megalfs.engine.protocol.names import parse_name
 
         return publish_version(context, parse_name(name), context.args.version)
     check_name(name, context.args.paths)
@@ -116,8 +116,8 @@ def _publish(context: Context) -> int:
 
 
 def _dry_run(context: Context) -> int:
-    from megalfs.store.publishing import excluded_file_notes, left_out_note, size_of
-    from megalfs.store.scan import Scan, scan
+    from megalfs.engine.publish.publishing import excluded_file_notes, left_out_note, size_of
+    from megalfs.engine.publish.scan import Scan, scan
 
     if STDIN in context.args.paths:
         raise UsageError("--dry-run does not read stdin")
@@ -150,8 +150,8 @@ def publish_paths(
         before_last_link: prints notes once everything is published.
     """
     from megalfs.cli.progress import HashProgress
-    from megalfs.node.local_node import own_addresses
-    from megalfs.store.publishing import PublishedLink, link_of, publish_path, size_of
+    from megalfs.engine.node.local_node import own_addresses
+    from megalfs.engine.publish.publishing import PublishedLink, link_of, publish_path, size_of
 
     context.warn_of_unanswered(readers or ())
     exclude, unpublished = context.args.exclude, unpublished_here(context)
@@ -203,7 +203,7 @@ def _send(
     progress: HashProgress,
 ) -> None:
     """Uploads the files that the bucket lacks."""
-    from megalfs.node.filling import fill
+    from megalfs.engine.publish.filling import fill
 
     signed = None if name is None or link.key is None else store.name(link.key, name)
     sent = fill(to, store, entry.oid, entry.kind, name=signed, reached=progress.add)

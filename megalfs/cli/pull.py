@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.config import Settings
-    from megalfs.node.pull.request import PullOptions, PullSummary
+    from megalfs.engine.pull.request import PullOptions, PullSummary
 
-WAIT_PEERS_S, WAIT_LOST_S = 10.0, 90.0  # as in node/pull/request.py, whose import would slow every command
+WAIT_PEERS_S, WAIT_LOST_S = 10.0, 90.0  # as in engine/pull/request.py, whose import would slow every command
 
 
 def add_commands(commands: Commands) -> None:
@@ -102,8 +102,8 @@ def _pull(context: Context) -> int:
     gc.disable()  # imported objects stay alive, so the collector would scan them in vain
     from megalfs.cli.progress import ProgressBar
     from megalfs.cli.running import run_until_signal
-    from megalfs.git.lfs.pull import pull_targets
-    from megalfs.store.blobs import store_for_pull
+    from megalfs.engine.store.blobs import store_for_pull
+    from megalfs.git.lfs.worktree.pull import pull_targets
 
     gc.freeze()
     gc.enable()
@@ -144,11 +144,11 @@ def _pull(context: Context) -> int:
 
 
 def _options(context: Context, settings: Settings) -> PullOptions:
-    from megalfs.core.excerpt import Share
-    from megalfs.core.sources import Sources
-    from megalfs.formats.hostport import HostPort
-    from megalfs.node.pull.hf_target import HfAccess
-    from megalfs.node.pull.request import PullOptions
+    from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.protocol.sources import Sources
+    from megalfs.engine.pull.request import PullOptions
+    from megalfs.hub.core.excerpt import Share
+    from megalfs.hub.pull.target import HfAccess
 
     args = context.args
     listen = args.listen
@@ -231,7 +231,7 @@ def _totals(summary: PullSummary) -> str:
 
 def _dry_run(context: Context) -> int:
     """Describes each TARGET from local information, without any request."""
-    from megalfs.node.pull.targets import describe
+    from megalfs.engine.pull.targets import describe
 
     with context.store(create=True) as store:
         for target in context.args.targets:

@@ -16,9 +16,9 @@ from megalfs.errors import NotFoundError, PolicyError, TemporaryError, UsageErro
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.core.repos.repoid import RepoId
-    from megalfs.git.repos.bridge import Bridge
-    from megalfs.store.repos import Repo
+    from megalfs.git.board.bridges.bridge import Bridge
+    from megalfs.git.repos.core.repoid import RepoId
+    from megalfs.git.repos.table import Repo
 
 
 def add_commands(commands: Commands) -> None:
@@ -37,11 +37,11 @@ def add_commands(commands: Commands) -> None:
 
 
 def _add(context: Context) -> int:
-    from megalfs.core.repos.drafts import Draft
-    from megalfs.core.repos.notes import ANNOUNCEMENT
-    from megalfs.core.repos.refs import object_format
-    from megalfs.git.repos.relays import announcement_tags
-    from megalfs.store.repos import BRIDGE_SCHEMES, DHT, RepoRelay
+    from megalfs.git.board.bridges.relays import announcement_tags
+    from megalfs.git.board.core.drafts import Draft
+    from megalfs.git.board.core.notes import ANNOUNCEMENT
+    from megalfs.git.repos.core.refs import object_format
+    from megalfs.git.repos.table import BRIDGE_SCHEMES, DHT, RepoRelay
 
     url: str = context.args.url
     if url == DHT:
@@ -71,7 +71,7 @@ def _is_nostr_url(url: str) -> bool:
 
 
 def _add_dht(context: Context) -> int:
-    from megalfs.store.repos import DHT, RepoRelay
+    from megalfs.git.repos.table import DHT, RepoRelay
 
     settings = context.settings()
     if settings.socks or settings.allow_keys:
@@ -93,7 +93,7 @@ def _add_dht(context: Context) -> int:
 
 
 def _add_bridge(context: Context, url: str) -> int:
-    from megalfs.store.repo_db import now_s
+    from megalfs.engine.store.repo_db import now_s
 
     if context.args.kind_111:
         raise UsageError("--kind-111 is only for Nostr relays")
@@ -108,8 +108,8 @@ def _add_bridge(context: Context, url: str) -> int:
 
 def _bridge(context: Context, workspace: Workspace, url: str) -> Bridge:
     from megalfs.config import api_proxies
-    from megalfs.git.repos.bridge import Bridge
-    from megalfs.store.repos import RepoRelay
+    from megalfs.git.board.bridges.bridge import Bridge
+    from megalfs.git.repos.table import RepoRelay
 
     return Bridge(workspace.repos, RepoRelay(workspace.repo.id, url), api_proxies(context.environ))
 
@@ -118,7 +118,7 @@ def _read_token() -> str:
     """Reads the token from the terminal or stdin, because other users can see arguments."""
     from getpass import getpass
 
-    from megalfs.formats.text import decode_text
+    from megalfs.engine.formats.text import decode_text
 
     text = ""
     with suppress(EOFError, UnicodeDecodeError):
@@ -165,7 +165,7 @@ def _list(context: Context) -> int:
 
 def _problems(context: Context, repo: RepoId) -> dict[str, str]:
     """The problems that this root's node has with relays, by URL. Empty if no node runs."""
-    from megalfs.node.local_node import ask_node, running_node
+    from megalfs.engine.node.local_node import ask_node, running_node
 
     root = context.root(create=True)
     with suppress(NotFoundError, TemporaryError):
@@ -175,7 +175,7 @@ def _problems(context: Context, repo: RepoId) -> dict[str, str]:
 
 
 def _remove(context: Context) -> int:
-    from megalfs.store.repos import BRIDGE_SCHEMES
+    from megalfs.git.repos.table import BRIDGE_SCHEMES
 
     with Workspace.opened(context) as workspace:
         if context.args.url == "dht" and workspace.repos.remove_relay(

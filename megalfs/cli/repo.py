@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.cli.ui import Ui
-    from megalfs.core.node_key import NodeKey
-    from megalfs.core.repos.repoid import RepoId
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.git.repos.core.repoid import RepoId
     from megalfs.git.repos.push_log import PushRecord
-    from megalfs.store.repos import Repo, Repos
+    from megalfs.git.repos.table import Repo, Repos
 
 UPDATES = "⚠️ HAS UPDATES"
 
@@ -228,7 +228,7 @@ def _add_lfs(parser: object) -> None:
 def _open(context: Context, *, create: bool) -> closing[Repos]:
     from contextlib import closing
 
-    from megalfs.store.repos import Repos
+    from megalfs.git.repos.table import Repos
 
     context.show_warnings()
     return closing(Repos(context.root(create=create)))
@@ -342,8 +342,8 @@ def _invite(context: Context) -> int:
     """Prints a URL for one guest, who then needs only `git clone`."""
     import secrets
 
+    from megalfs.engine.net.peer.sealed import SECRET_BYTES
     from megalfs.git.repos.shared import add_repository, find_repository
-    from megalfs.net.sealed import SECRET_BYTES
 
     if context.settings().allow_keys:
         raise PolicyError(
@@ -395,7 +395,7 @@ def _note_reach(context: Context, place: dict[str, Any]) -> None:
 
 def _place(context: Context) -> dict[str, Any] | None:
     """The addresses at which peers reach this root's node. None if no node runs."""
-    from megalfs.node.local_node import ask_node, running_node
+    from megalfs.engine.node.local_node import ask_node, running_node
 
     root = context.root(create=False)
     with suppress(NotFoundError, TemporaryError):
@@ -449,9 +449,9 @@ def _change_writers(context: Context, *, is_added: bool) -> int:
 
 
 def _remove(context: Context) -> int:
+    from megalfs.engine.store.blobs import Store
     from megalfs.git.repos.bundle_access import withdraw_bundles
     from megalfs.git.repos.shared import find_repository, remove_mark
-    from megalfs.store.blobs import Store
 
     with _open(context, create=False) as repos:
         if repo_find.remove_mirror(context, repos):
@@ -492,7 +492,7 @@ def _list(context: Context) -> int:
 
 
 def _list_mirrors(context: Context, repos: Repos, left_out: Mapping[str, int]) -> None:
-    from megalfs.git.repos.mirrors import Mirrors
+    from megalfs.git.dht.mirrors import Mirrors
 
     for mirror in Mirrors(repos).all():
         fields = repo_fields(repos, mirror.as_repo(context.root(create=False).public_key()), ())
@@ -556,8 +556,8 @@ def _clone(context: Context) -> int:
 
 def _count_pointers(output: Path) -> int:
     """Counts the pointer files in a clone that was made without git-lfs."""
-    from megalfs.git.lfs.patterns import Filter
-    from megalfs.git.lfs.worktree import WorkTree
+    from megalfs.git.lfs.worktree.patterns import Filter
+    from megalfs.git.lfs.worktree.worktree import WorkTree
 
     tree = WorkTree.find(output)
     return sum(1 for _ in tree.pointers(tree.top, Filter())) if tree is not None else 0
@@ -649,7 +649,7 @@ def _find(context: Context, repos: Repos) -> Repo:
     if ":" not in text or text.startswith("did:repo:"):
         return find_repository(repos, text)
     from megalfs.config import api_proxies
-    from megalfs.git.repos.direct import learn_name
+    from megalfs.git.helpers.direct import learn_name
 
     learn_name(context.root_path, text, context.settings(), api_proxies(context.environ), context.ui.note)
     url = repos.nodes.parse_url(text)
@@ -689,8 +689,8 @@ def _fetch_newest(context: Context, repos: Repos, repo: RepoId, *, lfs: bool = F
 def _object(context: Context) -> int:
     import sys
 
+    from megalfs.engine.net.event_loop import run_loop
     from megalfs.git.repos.objects import fetch_object
-    from megalfs.node.event_loop import run_loop
 
     with _open(context, create=True) as repos:
         content = run_loop(fetch_object(context.root(create=True), repos, context.args.url))
@@ -705,7 +705,7 @@ def _object(context: Context) -> int:
 
 
 def _ask_sync(context: Context, repo: RepoId, *, lfs: bool = False) -> dict[str, object]:
-    from megalfs.node.local_node import post_node, running_node
+    from megalfs.engine.node.local_node import post_node, running_node
 
     root = context.root(create=False)
     path = f"/v1/local/p2p/sync/{quote(str(repo), safe='')}" + ("?lfs=1" if lfs else "")
@@ -722,6 +722,6 @@ def _raise(answer: dict[str, object]) -> NoReturn:
 
 
 def _wake(context: Context) -> None:
-    from megalfs.node.local_node import wake_node
+    from megalfs.engine.node.local_node import wake_node
 
     wake_node(context.root(create=False))

@@ -12,8 +12,8 @@ from megalfs.errors import NotFoundError, TemporaryError
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.core.repos.repoid import RepoId
-    from megalfs.store.repos import Repos
+    from megalfs.git.repos.core.repoid import RepoId
+    from megalfs.git.repos.table import Repos
 
 
 def add_commands(commands: Commands) -> None:
@@ -23,13 +23,13 @@ def add_commands(commands: Commands) -> None:
 
 
 def _find(context: Context) -> int:
-    from megalfs.git.repos.helper_protocol import FIND, ask
-    from megalfs.git.repos.remote_helper import connect_node, connect_socket
+    from megalfs.git.helpers.helper_protocol import FIND, ask
+    from megalfs.git.helpers.remote_helper import connect_node, connect_socket
 
     with ExitStack() as stack:
         node = connect_node(context.root_path)
         if node is None:
-            from megalfs.git.repos.temporary_node import temporary_node
+            from megalfs.git.helpers.temporary_node import temporary_node
 
             node = connect_socket(stack.enter_context(temporary_node(context.root_path, context.settings())))
         if node is None:
@@ -66,7 +66,7 @@ def _lines(record: dict[str, Any]) -> list[str]:
 
 def dht_state(context: Context) -> dict[str, Any]:
     """The running node's `problem` with the DHT, and `left_out` for each repository that it publishes there."""
-    from megalfs.node.local_node import ask_node, running_node
+    from megalfs.engine.node.local_node import ask_node, running_node
 
     with suppress(NotFoundError, TemporaryError):
         root = context.root(create=False)
@@ -88,7 +88,7 @@ def dht_words(fields: Mapping[str, object]) -> list[str]:
 
 def remove_mirror(context: Context, repos: Repos) -> bool:
     """Deletes the mirror that `repo remove` names, unless a repository has that name. Returns whether it did."""
-    from megalfs.git.repos.mirrors import Mirrors
+    from megalfs.git.dht.mirrors import Mirrors
 
     text, mirrors = context.args.repo, Mirrors(repos)
     found = [each for each in mirrors.all() if text in {each.name, str(each.id), str(each.url)}]

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from msgspec import Struct
 
 from megalfs.cli.messages import send_logs_to
+from megalfs.engine.net.event_loop import run_loop
+from megalfs.engine.swarm.events import EVENTS
 from megalfs.errors import CancelledByUserError, MegalfsError
-from megalfs.node.event_loop import run_loop
-from megalfs.node.events import EVENTS
 
 if TYPE_CHECKING:
     from megalfs.cli.ui import Ui

@@ -12,23 +12,23 @@ from typing import TYPE_CHECKING
 from megalfs.cli.publish import publish_paths, record_of, show_link, unpublished_here
 from megalfs.cli.running import run_until_signal
 from megalfs.cli.ui import count_text, list_text, size_text
+from megalfs.engine.disk.files import exists, one_spelling
+from megalfs.engine.net.tasks import wait_at_most
+from megalfs.engine.node.control import SeedOptions, hand_over
+from megalfs.engine.node.local_node import own_addresses
+from megalfs.engine.publish.publishing import PublishedLink, PublishedPath, link_of, size_of
+from megalfs.engine.publish.republishing import STILL_S, Republisher
+from megalfs.engine.publish.unpublishing import served_besides
+from megalfs.engine.store.root import REPOS_NAME
 from megalfs.errors import CancelledByUserError, MegalfsError
-from megalfs.net.tasks import wait_at_most
-from megalfs.node.control import SeedOptions, hand_over
-from megalfs.node.local_node import own_addresses
-from megalfs.store.files import exists, one_spelling
-from megalfs.store.hf_found import FoundModels
-from megalfs.store.publishing import PublishedLink, PublishedPath, link_of, size_of
-from megalfs.store.repos import Repos
-from megalfs.store.republishing import STILL_S, Republisher
-from megalfs.store.root import REPOS_NAME
-from megalfs.store.unpublishing import served_besides
+from megalfs.git.repos.table import Repos
+from megalfs.hub.cache.found import FoundModels
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
-    from megalfs.core.link import Link
-    from megalfs.store.blobs import Store
-    from megalfs.store.root import RunningNode
+    from megalfs.engine.protocol.link import Link
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.root import RunningNode
 
 POLL_S = 1.0
 

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.core.tally import Snapshot
-    from megalfs.node.pull.request import PullSummary
-    from megalfs.store.blobs import Store
-    from megalfs.store.publishing import PublishedLink
+    from megalfs.engine.protocol.tally import Snapshot
+    from megalfs.engine.publish.publishing import PublishedLink
+    from megalfs.engine.pull.request import PullSummary
+    from megalfs.engine.store.blobs import Store
 
 WAIT_SENDER_S = 15.0
 
@@ -56,8 +56,8 @@ def _temporary_store() -> Iterator[Store]:
     """The user's own root never learns of the files, so its node cannot serve them, even after a crash."""
     import tempfile
 
-    from megalfs.store.blobs import Store
-    from megalfs.store.root import Root
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.root import Root
 
     if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:  # nohup ignores it
         signal.signal(signal.SIGHUP, _hang_up)
@@ -79,10 +79,10 @@ def _send(context: Context) -> int:
 
     from megalfs.cli.progress import ProgressBar
     from megalfs.cli.running import run_until_signal
-    from megalfs.node import watch
-    from megalfs.node.api import unless_stopped
-    from megalfs.node.handoff.sender import SendingNode
-    from megalfs.node.handoff.settings import check_can_meet
+    from megalfs.engine.api import unless_stopped
+    from megalfs.engine.node import watch
+    from megalfs.send.sender import SendingNode
+    from megalfs.send.settings import check_can_meet
 
     ui, settings = context.ui, context.settings()
     check_can_meet(settings)
@@ -119,8 +119,8 @@ def _send(context: Context) -> int:
 def _hash(context: Context, store: Store) -> PublishedLink:
     from megalfs.cli.progress import HashProgress
     from megalfs.cli.publish import unpublished_here
-    from megalfs.store.path_marks import mark_unpublished
-    from megalfs.store.publishing import PIPED, PublishedLink, link_of, publish_path, size_of
+    from megalfs.engine.publish.publishing import PIPED, PublishedLink, link_of, publish_path, size_of
+    from megalfs.engine.store.path_marks import mark_unpublished
 
     path, exclude, unpublished = context.args.path, context.args.exclude, unpublished_here(context)
     if path == STDIN:
@@ -149,7 +149,7 @@ def _show_code(context: Context, code: str) -> None:
 @contextmanager
 def _naming_partials(context: Context, store: Store) -> Iterator[None]:
     """Names the hidden files that a failed transfer leaves. The user's root does not know them, so `gc` misses them."""
-    from megalfs.store.gc import half_done
+    from megalfs.engine.writing.gc import half_done
 
     began_s = int(store.root.path.stat().st_mtime)
     try:
@@ -167,12 +167,12 @@ def _naming_partials(context: Context, store: Store) -> Iterator[None]:
 def _receive(context: Context) -> int:
     from megalfs.cli.progress import ProgressBar
     from megalfs.cli.running import run_until_signal
-    from megalfs.node.api import unless_stopped
-    from megalfs.node.handoff.protocol import SendCode
-    from megalfs.node.handoff.receiver import receive
-    from megalfs.node.handoff.settings import check_can_meet
-    from megalfs.node.pull.request import PullOptions
-    from megalfs.node.threads import in_daemon_thread
+    from megalfs.engine.api import unless_stopped
+    from megalfs.engine.net.threads import in_daemon_thread
+    from megalfs.engine.pull.request import PullOptions
+    from megalfs.send.protocol import SendCode
+    from megalfs.send.receiver import receive
+    from megalfs.send.settings import check_can_meet
 
     args, settings = context.args, context.settings()
     code = SendCode.parse(" ".join(args.code))

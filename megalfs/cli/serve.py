@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.node.api import NodeInfo
-    from megalfs.node.node import ServiceFactory
-    from megalfs.store.blobs import Store
-    from megalfs.store.publishing import PublishedLink
+    from megalfs.engine.api import NodeInfo
+    from megalfs.engine.node.node import ServiceFactory
+    from megalfs.engine.publish.publishing import PublishedLink
+    from megalfs.engine.store.blobs import Store
 
 DEFAULT_PORT = 7427
 FIRST_HANDED = 3  # SD_LISTEN_FDS_START
@@ -115,7 +115,7 @@ def _prepare(context: Context) -> None:
     """Sets up the process of a server, and checks what must not fail later."""
     import megalfs_ext
     from megalfs.cli.process import allow_many_files
-    from megalfs.net.cluster import read_secrets
+    from megalfs.engine.net.peer.cluster import read_secrets
 
     settings = context.settings()
     _begin_log(context, serves=False)
@@ -131,13 +131,13 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
     from megalfs.cli.progress import HashProgress
     from megalfs.cli.running import run_until_signal
     from megalfs.cli.seed import watch, watchers
-    from megalfs.formats.hostport import HostPort
+    from megalfs.engine.api import run_node
+    from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.net.tasks import Tasks
+    from megalfs.engine.publish.publishing import size_of
     from megalfs.git.lfs.service import git_services
-    from megalfs.net.tasks import Tasks
-    from megalfs.node.api import run_node
-    from megalfs.node.fleet import FleetService
-    from megalfs.node.versions import VersionsService
-    from megalfs.store.publishing import size_of
+    from megalfs.keep.fleet import FleetService
+    from megalfs.keep.holders import VersionsService
 
     _prepare(context)
     chosen = context.args.listen or settings.listen
@@ -218,14 +218,14 @@ def _begin_log(context: Context, *, serves: bool) -> None:
 
 def _links(context: Context) -> list[ServiceFactory]:
     """The services for links, gossip, repositories and subscriptions, set up from flags and settings."""
-    from megalfs.git.repos.service import repo_layer
-    from megalfs.net.hf import Hub
-    from megalfs.node.hf.kept_models import HubNames
-    from megalfs.node.hf.login import hf_token
-    from megalfs.node.keeper import Keeper
-    from megalfs.node.p2p import P2pOptions
-    from megalfs.node.pull.hf_target import HfAccess
-    from megalfs.store.hf_cache import HfCache
+    from megalfs.git.helpers.service import repo_layer
+    from megalfs.git.repos.p2p import P2pOptions
+    from megalfs.hub.cache.cache import HfCache
+    from megalfs.hub.client import Hub
+    from megalfs.hub.login import hf_token
+    from megalfs.hub.pull.target import HfAccess
+    from megalfs.keep.keeper import Keeper
+    from megalfs.keep.kept_models import HubNames
 
     settings = context.settings()
     options = P2pOptions(
@@ -241,16 +241,16 @@ def _links(context: Context) -> list[ServiceFactory]:
 
 def _hub(context: Context) -> ServiceFactory:
     """The Hugging Face Hub gateway for clients on this machine. It uses this user's Hub cache."""
-    from megalfs.node.hf.gateway import HubGateway
-    from megalfs.store.hf_cache import HfCache
+    from megalfs.hub.cache.cache import HfCache
+    from megalfs.hub.proxy.gateway import HubGateway
 
     return lambda node: HubGateway(node, HfCache.of(context.environ), context.proxies())
 
 
 def _print_ready(context: Context, store: Store, info: NodeInfo, *, is_tracker: bool) -> None:
     from megalfs.cli.seed import show_others
-    from megalfs.formats.hostport import HostPort
-    from megalfs.net.sockets import reachable_host
+    from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.net.sockets import reachable_host
 
     ui = context.ui
     if ui.is_json:
@@ -290,7 +290,7 @@ def _served_text(blobs: Sequence[PublishedLink]) -> str:
 
 
 def _stop(context: Context) -> int:
-    from megalfs.node.local_node import running_server
+    from megalfs.engine.node.local_node import running_server
 
     root = context.root(create=False)
     pid, role = running_server(root).owner.pid, "node" if root.read_node() else "tracker"
@@ -306,7 +306,7 @@ def _stop(context: Context) -> int:
 
 
 def _info(context: Context) -> int:
-    from megalfs.node.local_node import running_server
+    from megalfs.engine.node.local_node import running_server
 
     root = context.root(create=False)
     running = running_server(root)

@@ -7,13 +7,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from megalfs.cli.ui import count_text, rate_text, share_text, size_text, time_text
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.node.local_node import ask_node, running_server
 from megalfs.errors import ConfigError, NotFoundError, TemporaryError
-from megalfs.formats.hostport import HostPort
-from megalfs.node.local_node import ask_node, running_server
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
-    from megalfs.store.root import Root, RunningNode
+    from megalfs.engine.store.root import Root, RunningNode
 
 Fields: TypeAlias = "dict[str, object]"
 
@@ -89,8 +89,8 @@ def _state(context: Context) -> Fields:
     try:
         running = running_server(root)
     except NotFoundError:
-        from megalfs.store.blobs import Store
-        from megalfs.store.holdings import count_holdings
+        from megalfs.engine.store.blobs import Store
+        from megalfs.engine.store.holdings import count_holdings
 
         with Store(root) as store:
             found = {"root": str(root.path), "blobs": store.count(), "holdings": count_holdings(store)}
@@ -102,7 +102,7 @@ def _state(context: Context) -> Fields:
 
 def _models(context: Context) -> list[str]:
     """The names of the models in this user's caches."""
-    from megalfs.store.hf_search import models_in
+    from megalfs.hub.cache.search import models_in
 
     with suppress(ConfigError):  # `status` also works with faulty settings
         return [model.name for model in models_in(context.hub_caches())]
@@ -111,7 +111,7 @@ def _models(context: Context) -> list[str]:
 
 def _pulls(root: Root) -> list[Fields]:
     """The running pulls. Progress is read from the disk, and rates come from the pulling process."""
-    from megalfs.store.gc import half_done
+    from megalfs.engine.writing.gc import half_done
 
     swarms: dict[str, Fields] = {}
     for running in root.read_pulls():
@@ -193,7 +193,7 @@ def _shown_name(path: str) -> str:
     """A file's name. A blob of the Hub's cache has only a hash as its name, so it is named after its model."""
     *folders, name = path.split("/")
     if len(folders) > 1 and folders[-1] == "blobs":
-        from megalfs.store.hf_search import repo_of
+        from megalfs.hub.cache.search import repo_of
 
         if (repo := repo_of(folders[-2])) is not None:
             return f"hf://{repo.path} ({name[:12]})"
@@ -201,7 +201,7 @@ def _shown_name(path: str) -> str:
 
 
 def _address(state: Fields) -> str:
-    from megalfs.net.sockets import reachable_host
+    from megalfs.engine.net.sockets import reachable_host
 
     return str(HostPort(reachable_host(str(state["host"])), int(_number(state, "port"))))
 

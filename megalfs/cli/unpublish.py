@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.store.blobs import Store
-    from megalfs.store.unpublishing import Unpublished
+    from megalfs.engine.publish.unpublishing import Unpublished
+    from megalfs.engine.store.blobs import Store
 
 
 def add_commands(commands: Commands) -> None:
@@ -38,7 +38,7 @@ def add_commands(commands: Commands) -> None:
 
 def _unpublish(context: Context) -> int:
     from megalfs.cli.versions import withdraw_published
-    from megalfs.store.naming import is_published, published_record
+    from megalfs.engine.store.naming import is_published, published_record
 
     with context.store(create=False) as store:
         for target in context.args.targets:
@@ -61,8 +61,8 @@ def _unpublish(context: Context) -> int:
 
 def _unpublish_files(context: Context, store: Store, target: str) -> None:
     from megalfs.cli.keep import warn_if_kept
-    from megalfs.node.control import close_unpublished
-    from megalfs.store.unpublishing import unpublish
+    from megalfs.engine.node.control import close_unpublished
+    from megalfs.engine.publish.unpublishing import unpublish
 
     is_dry = context.args.dry_run
     paths = _paths_of(store, target)
@@ -82,7 +82,7 @@ def _unpublish_files(context: Context, store: Store, target: str) -> None:
 
 def _paths_of(store: Store, target: str) -> list[Path]:
     """A path means itself. A link or a SHA-256 means every copy on this machine."""
-    from megalfs.node.pull.targets import to_remove
+    from megalfs.engine.pull.targets import to_remove
 
     meant = to_remove(store, target)
     if isinstance(meant, Path):
@@ -95,8 +95,8 @@ def _paths_of(store: Store, target: str) -> list[Path]:
 
 def _is_found_again(context: Context, files: Iterable[Path]) -> bool:
     """Whether the notes of a `--local-dir` download in `hub_caches` name one of the files."""
-    from megalfs.store.files import real_path
-    from megalfs.store.hf_notes import notes_of
+    from megalfs.engine.disk.files import real_path
+    from megalfs.hub.cache.notes import notes_of
 
     try:
         places = tuple(f"{real_path(place)}/" for place in context.settings().hub_caches)
@@ -106,9 +106,9 @@ def _is_found_again(context: Context, files: Iterable[Path]) -> bool:
 
 
 def _show(context: Context, result: Unpublished, copies: list[Path]) -> None:
-    from megalfs.store.hf_found import how_to_remove
-    from megalfs.store.hf_search import is_in_cache
-    from megalfs.store.path_marks import spellings
+    from megalfs.engine.store.path_marks import spellings
+    from megalfs.hub.cache.found import how_to_remove
+    from megalfs.hub.cache.search import is_in_cache
 
     ui, is_dry = context.ui, context.args.dry_run
     facts = {"path": str(result.path), "files": len(result.files), "copies": list(map(str, copies))}

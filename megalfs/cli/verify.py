@@ -14,27 +14,27 @@ from msgspec.structs import replace
 from megalfs.cli.hf_models import Selection, Targets, optional_store
 from megalfs.cli.progress import HashProgress
 from megalfs.cli.ui import count_text
-from megalfs.core.hf import is_sha1
+from megalfs.engine.disk.files import ABSENT, mapped_error, real_path
+from megalfs.engine.disk.mounts import waiting
+from megalfs.engine.disk.stamp import ChangedError, open_regular
+from megalfs.engine.publish.moves import trees_around
+from megalfs.engine.store.holdings import tree_of, without_evicted
 from megalfs.errors import IntegrityError, NotFoundError
-from megalfs.store.files import ABSENT, mapped_error, real_path
-from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache
-from megalfs.store.hf_contents import ModelFile, actual_etag, files_of, model_folder, record_damage
-from megalfs.store.hf_found import how_to_remove
-from megalfs.store.hf_notes import is_local_download
-from megalfs.store.hf_search import candidate_folders, hub_name
-from megalfs.store.holdings import tree_of, without_evicted
-from megalfs.store.mounts import waiting
-from megalfs.store.moves import trees_around
-from megalfs.store.stamp import ChangedError, open_regular
+from megalfs.hub.cache.cache import SMALL_BYTES_MAX, HfCache
+from megalfs.hub.cache.contents import ModelFile, actual_etag, files_of, model_folder, record_damage
+from megalfs.hub.cache.found import how_to_remove
+from megalfs.hub.cache.notes import is_local_download
+from megalfs.hub.cache.search import candidate_folders, hub_name
+from megalfs.hub.core.values import is_sha1
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from megalfs.cli.context import Context
     from megalfs.cli.ui import Ui
-    from megalfs.formats.ids import Oid
-    from megalfs.store.blobs import Store
-    from megalfs.store.index import Blob
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.index import Blob
 
 
 class _Work(NamedTuple):

@@ -14,9 +14,9 @@ from megalfs.errors import BusyError, MegalfsError, NotFoundError, PartialError,
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.core.names import SignedName
-    from megalfs.core.rollout import Rollout
-    from megalfs.store.blobs import Store
+    from megalfs.engine.protocol.names import SignedName
+    from megalfs.engine.store.blobs import Store
+    from megalfs.keep.core.rollout import Rollout
 
 ASK_S_MAX = 60.0
 ID_DIGITS = 12
@@ -90,8 +90,8 @@ def publish_version(context: Context, name: str, version: str) -> int:
     Raises:
         NotFoundError: there is no such version, or no machine has a complete copy any more.
     """
-    from megalfs.core.keep import HUB_NAMES
-    from megalfs.store.naming import known_records, sign_name
+    from megalfs.engine.store.naming import known_records, sign_name
+    from megalfs.keep.core.keep import HUB_NAMES
 
     if name.startswith(HUB_NAMES):
         raise UsageError(f"'{name}' follows the Hub, and cannot be published")
@@ -122,8 +122,8 @@ def publish_version(context: Context, name: str, version: str) -> int:
 
 def withdraw_published(context: Context, store: Store, name: str) -> None:
     """Withdraws a name that this root published; raises NotFoundError for any other."""
-    from megalfs.core.keep import without_channel
-    from megalfs.store.naming import published_record, withdraw_name
+    from megalfs.engine.store.naming import published_record, withdraw_name
+    from megalfs.keep.core.keep import without_channel
 
     is_dry, main = context.args.dry_run, without_channel(name)
     record = (
@@ -140,7 +140,7 @@ def _sender(context: Context) -> Callable[[SignedName], None] | None:
     """Sends records to the bucket of `--to`."""
     if context.args.to is None:
         return None
-    from megalfs.net.s3 import Bucket
+    from megalfs.engine.net.web.s3 import Bucket
 
     to = Bucket(context.args.to)
 
@@ -161,9 +161,9 @@ def _rollout(context: Context) -> int:
     from msgspec.structs import replace
 
     from megalfs.cli.ui import count_text
-    from megalfs.core.keep import without_channel
-    from megalfs.core.rollout import Rollout
-    from megalfs.store.naming import published_record, sign_name, withdraw_name
+    from megalfs.engine.store.naming import published_record, sign_name, withdraw_name
+    from megalfs.keep.core.keep import without_channel
+    from megalfs.keep.core.rollout import Rollout
 
     channel = context.args.channel
     name = without_channel(channel)

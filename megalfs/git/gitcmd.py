@@ -20,9 +20,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, BinaryIO
 
+from megalfs.engine.disk.files import unlock
+from megalfs.engine.formats.text import decode_text
 from megalfs.errors import MegalfsError, NotFoundError, StoreError
-from megalfs.formats.text import decode_text
-from megalfs.store.files import unlock
 
 if TYPE_CHECKING:
     from asyncio.subprocess import Process
@@ -236,7 +236,7 @@ def git_with_server(url: str, *argv: str, stdin: bytes, settings: Sequence[Setti
 
 def _network_environment(words: Sequence[str], settings: Sequence[Setting] = ()) -> dict[str, str]:
     """The user's environment with more settings, among them the SOCKS server for each URL in `words`."""
-    from megalfs.net import socks
+    from megalfs.engine.net import socks
 
     environ, pairs = dict(os.environ), list(settings)  # noqa: TID251 - the user's git gets the user's environment
     if proxy := socks.url():
@@ -254,7 +254,7 @@ def _network_environment(words: Sequence[str], settings: Sequence[Setting] = ())
 
 def set_socks_proxy(git_dir: Path) -> None:
     """Gives a repository this process's SOCKS server, if any. git-lfs connects to servers by itself."""
-    from megalfs.net import socks
+    from megalfs.engine.net import socks
 
     if proxy := socks.url():
         for setting in socks.git_settings(proxy).items():

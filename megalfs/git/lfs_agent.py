@@ -177,13 +177,13 @@ def root_directory() -> str:
 
 
 def host_directory(root: str) -> str:
-    """This host's own directory in the root (store/root.py). Many hosts may share a root."""
+    """This host's own directory in the root (engine/store/root.py). Many hosts may share a root."""
     hosts = root + "/hosts"
     return mine if os.path.isdir(hosts) and os.path.isdir(mine := f"{hosts}/{machine_id()}") else root
 
 
 def machine_id() -> str:
-    """As in store/owner.py."""
+    """As in engine/disk/owner.py."""
     import hashlib
 
     text = ""

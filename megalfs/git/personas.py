@@ -16,13 +16,13 @@ from pathlib import Path
 from msgspec import Struct
 
 from megalfs.config import PERSONA_FILE, load_with_sources
-from megalfs.core.node_key import NodeKey
+from megalfs.engine.disk.files import map_os_errors, write_atomic
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net import socks
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.root import Root
 from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError, UsageError
-from megalfs.formats.hostport import HostPort
 from megalfs.git.gitcmd import git_as_user, parse_git_version, run_git, set_socks_proxy
-from megalfs.net import socks
-from megalfs.store.files import map_os_errors, write_atomic
-from megalfs.store.root import Root
 
 DIRECTORY = "personas"
 ROOT_KEY = "megalfs-persona.root"  # in git's configuration; the agent of git-lfs reads it too

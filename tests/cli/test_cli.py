@@ -20,7 +20,7 @@ import pytest
 from processes import Done, Megalfs, environment, wait_until
 
 from megalfs.cli.main import main, make_parser
-from megalfs.core.swarm import swarm
+from megalfs.engine.swarm.core import swarm
 
 NewNode = Callable[[str], Megalfs]
 HEAVY = [
@@ -73,7 +73,7 @@ print(sorted(set({HEAVY!r}) & set(sys.modules)))
 
 def test_a_pull_without_clients_does_not_import_the_http_server(tmp_path: Path) -> None:
     """Importing aiohttp costs 0.15 s, so a pull must not import it before a client connects."""
-    code = "import sys, megalfs.cli.running, megalfs.node.api; print('aiohttp' in sys.modules)"
+    code = "import sys, megalfs.cli.running, megalfs.engine.api; print('aiohttp' in sys.modules)"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, env=environment(tmp_path), check=True
     )

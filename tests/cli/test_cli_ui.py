@@ -14,7 +14,7 @@ import pytest
 
 from megalfs.cli.progress import LINE_INTERVAL_S, ProgressBar, make_view
 from megalfs.cli.ui import Ui, plain, rate_text, share_text, size_text, time_text
-from megalfs.core.tally import Snapshot
+from megalfs.engine.protocol.tally import Snapshot
 from megalfs.errors import IntegrityError
 
 MIB = 2**20

@@ -13,7 +13,7 @@ from hub_nodes import fill_cache
 from processes import Megalfs
 from stand_in_hub import StandInHub
 
-from megalfs.store.root import Root
+from megalfs.engine.store.root import Root
 
 FILES = {"config.json": b"{}", "model.safetensors": b"weights"}
 

@@ -21,9 +21,9 @@ from megalfs.config import (
     parse_rate,
     written,
 )
-from megalfs.core.node_key import NodeKey
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import ConfigError
-from megalfs.formats.hostport import HostPort
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 KEY = NodeKey(bytes(range(32)))

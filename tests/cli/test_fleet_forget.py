@@ -12,11 +12,11 @@ from processes import environment
 from megalfs.cli.context import Context
 from megalfs.cli.main import make_parser
 from megalfs.cli.ui import Ui
-from megalfs.core.fleet import STOPPED, MachineState
-from megalfs.core.keep import Disk, Kept
-from megalfs.core.node_key import NodeKey
+from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import NotFoundError, PartialError
-from megalfs.node.fleet import FleetService
+from megalfs.keep.core.fleet import STOPPED, MachineState
+from megalfs.keep.core.keep import Disk, Kept
+from megalfs.keep.fleet import FleetService
 
 
 @pytest.mark.parametrize("way", ["flag", "flag beside a node", "setting", "same root"])

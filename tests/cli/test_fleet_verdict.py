@@ -12,13 +12,13 @@ from processes import environment
 from megalfs.cli.context import Context
 from megalfs.cli.main import make_parser
 from megalfs.cli.ui import Ui
-from megalfs.core.fleet import PRIVATE, SILENT_S, MachineState
-from megalfs.core.keep import Disk, Kept
-from megalfs.core.node_key import NodeKey
+from megalfs.engine.net.web.http import JSON_BYTES_MAX
+from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import PartialError
-from megalfs.net.http import JSON_BYTES_MAX
-from megalfs.node.fleet import FleetService
-from megalfs.node.node import PeerNode
+from megalfs.keep.core.fleet import PRIVATE, SILENT_S, MachineState
+from megalfs.keep.core.keep import Disk, Kept
+from megalfs.keep.fleet import FleetService
 
 READY = Kept(name="m", path="/m", state="ready")
 
@@ -62,7 +62,7 @@ def test_a_hub_model_may_be_among_the_unnamed_ones(tmp_path: Path) -> None:
 
 
 def test_a_full_table_is_no_success(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("megalfs.core.fleet.NODES_MAX", 1)
+    monkeypatch.setattr("megalfs.keep.core.fleet.NODES_MAX", 1)
 
     async def run() -> None:
         async with running(tmp_path, services=[FleetService], is_tracker=True) as tracker:

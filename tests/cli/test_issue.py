@@ -128,13 +128,13 @@ def test_issue_and_patch_commands_import_nothing_heavy(people: dict[str, P2pNode
             assert ("until a node runs" in done.stderr) == (bob.running is None)
         return {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
 
-    heavy = {"asyncio", "numpy", "aiohttp", "aioquic", "http.client", "ssl", "megalfs.node.node"}
+    heavy = {"asyncio", "numpy", "aiohttp", "aioquic", "http.client", "ssl", "megalfs.engine.node.node"}
     for start in (lambda: None, bob.start):
         start()
         bob.commit(work, "quick.txt", f"{bob.running}\n")
         for argv in (["issue", "new", "-m", "Quick"], ["issue"], ["patch", "open"], ["patch", "list"]):
             found = imported(*argv)
-            assert "megalfs.store.notes" in found
+            assert "megalfs.git.board.table" in found
             assert not found & heavy, argv
     bob.stop()
 

@@ -16,13 +16,13 @@ from hub_nodes import oid_of
 from processes import Megalfs, ask, wait_until
 from stand_in_hub import StandInHub
 
-from megalfs.core.node_key import NodeKey
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.engine.writing.link_file import _reflink
 from megalfs.errors import SpaceError
-from megalfs.store.blobs import Store
-from megalfs.store.link_file import _reflink
-from megalfs.store.repos import Repos
-from megalfs.store.root import Root
-from megalfs.store.versions import KeepRecords, is_whole
+from megalfs.git.repos.table import Repos
+from megalfs.keep.versions import KeepRecords, is_whole
 
 WEIGHTS = Random(7).randbytes(1_200_000)
 FIRST = {"config.json": b"1", "dropped.txt": b"old", "sub/model.safetensors": WEIGHTS}

@@ -8,11 +8,11 @@ from helpers_p2p import P2pNode
 from msgspec.structs import replace
 from processes import Megalfs
 
-from megalfs.core.signing import SigningKey
-from megalfs.formats.hostport import HostPort
-from megalfs.store.known_nodes import KnownNode
-from megalfs.store.repos import Repos
-from megalfs.store.root import Root
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.store.root import Root
+from megalfs.git.repos.known_nodes import KnownNode
+from megalfs.git.repos.table import Repos
 
 
 def test_a_node_known_by_gossip_gets_the_new_address(megalfs: Megalfs) -> None:

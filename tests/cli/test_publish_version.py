@@ -9,8 +9,8 @@ from processes import environment
 
 from megalfs.cli import versions
 from megalfs.cli.main import main
+from megalfs.engine.store.root import Root
 from megalfs.errors import NotFoundError
-from megalfs.store.root import Root
 
 
 def test_a_version_that_only_the_machines_node_knows_is_refused(

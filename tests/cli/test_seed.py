@@ -14,9 +14,9 @@ from processes import REPOSITORY, Megalfs, ask, free_port, wait_until
 
 from megalfs import Node
 from megalfs.config import load
-from megalfs.core.signing import SigningKey
-from megalfs.node.control import SeedOptions, hand_over
-from megalfs.store.root import RunningNode
+from megalfs.engine.node.control import SeedOptions, hand_over
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.store.root import RunningNode
 
 New = Callable[[str], Megalfs]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from megalfs.config import load_with_sources
-from megalfs.net.cluster import read_secrets
+from megalfs.engine.net.peer.cluster import read_secrets
 
 
 def test_settings_saved_as_txt_get_a_warning(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ def test_publish_imports_neither_asyncio_nor_numpy_nor_repositories(tmp_path):
     code = (
         "import os, sys; from megalfs.cli.main import main;"
         "assert main(['publish', 'file'], os.environ) == 0;"
-        "print({'asyncio', 'numpy', 'megalfs.store.repos'} & set(sys.modules))"
+        "print({'asyncio', 'numpy', 'megalfs.git.repos.table'} & set(sys.modules))"
     )
     environ = environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:7427"})
     done = subprocess.run(
@@ -26,8 +26,10 @@ def test_publish_imports_neither_asyncio_nor_numpy_nor_repositories(tmp_path):
 
 
 def test_a_pull_imports_neither_downloads_from_the_hub_nor_aiohttp():
-    unused = {"megalfs.node.pull.hf", "aiohttp", "statistics"}
-    code = f"import sys, megalfs.git.lfs.pull, megalfs.node.api; print({unused} & set(sys.modules))"
+    unused = {"megalfs.hub.pull.model", "aiohttp", "statistics"}
+    code = (
+        f"import sys, megalfs.git.lfs.worktree.pull, megalfs.engine.api; print({unused} & set(sys.modules))"
+    )
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
 
 

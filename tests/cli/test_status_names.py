@@ -9,7 +9,7 @@ from processes import Megalfs
 from stand_in_hub import StandInHub
 
 from megalfs.cli.status import _names
-from megalfs.store.root import Root
+from megalfs.engine.store.root import Root
 
 
 def test_a_blob_of_the_hubs_cache_is_named_after_its_model():

@@ -20,15 +20,15 @@ from megalfs.cli.main import main
 from megalfs.cli.pipes import STDIN, with_stdin_saved
 from megalfs.cli.seed import show_others
 from megalfs.cli.ui import Ui
-from megalfs.core.repos.repoid import RepoId
-from megalfs.store.blobs import Store
-from megalfs.store.gc import collect
-from megalfs.store.hf_found import FoundModels
-from megalfs.store.hf_search import Places
-from megalfs.store.publishing import publish_path
-from megalfs.store.repos import Repo, Repos
-from megalfs.store.root import Root
-from megalfs.store.unpublishing import unpublish
+from megalfs.engine.publish.publishing import publish_path
+from megalfs.engine.publish.unpublishing import unpublish
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.engine.writing.gc import collect
+from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.table import Repo, Repos
+from megalfs.hub.cache.found import FoundModels
+from megalfs.hub.cache.search import Places
 
 
 @pytest.fixture

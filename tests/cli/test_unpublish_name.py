@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from processes import Megalfs
 
-from megalfs.store.blobs import Store
-from megalfs.store.publishing import publish_link
-from megalfs.store.root import Root
+from megalfs.engine.publish.publishing import publish_link
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 
 
 def test_files_that_stay_served_are_reported(new_node: Callable[[str], Megalfs]) -> None:

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from processes import Megalfs
 from stand_in_hub import StandInHub
 
-from megalfs.store.blobs import Store
-from megalfs.store.root import Root
-from megalfs.store.stamp import Stamp
+from megalfs.engine.disk.stamp import Stamp
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 
 MODEL, WEIGHTS = "hf://acme/minilm", Random(5).randbytes(100_000)
 SMALL, LARGE = "config.json", "u net/model[0].safetensors"

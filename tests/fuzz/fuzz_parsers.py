@@ -19,38 +19,38 @@ from collections.abc import Callable
 import msgspec
 
 import megalfs_ext
-from megalfs.core.bitfield import Run
-from megalfs.core.chunker import plan_layout
-from megalfs.core.codec import Decoder, encode
-from megalfs.core.link import Link
-from megalfs.core.manifest import Manifest
-from megalfs.core.messages import HaveRuns, Request
-from megalfs.core.names import NameRecord, SignedName
-from megalfs.core.repos.announcements import FileBody, NodeBody, announce, parse_announcement
-from megalfs.core.repos.bundle_protocol import Chunk, Start
-from megalfs.core.repos.bundle_protocol import decode as decode_bundle
-from megalfs.core.repos.bundle_protocol import encode as encode_bundle
-from megalfs.core.repos.cards import Card
-from megalfs.core.repos.gossip_frames import Announce, Want
-from megalfs.core.repos.gossip_frames import decode as decode_gossip
-from megalfs.core.repos.gossip_frames import encode as encode_gossip
-from megalfs.core.repos.notes import Note, NoteAuthor
-from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
-from megalfs.core.repos.repoid import RepoId, RepoUrl
-from megalfs.core.repos.server_urls import ServerUrl
-from megalfs.core.signing import SigningKey
-from megalfs.core.topology import Labels
-from megalfs.core.tracker import TrackerAnnouncement
-from megalfs.core.tree import Tree, TreeEntry
+from megalfs.engine.chunk.chunker import plan_layout
+from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.chunk.tree import Tree, TreeEntry
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import ManifestId, Oid
+from megalfs.engine.formats.layout import Plain, Reading
+from megalfs.engine.formats.manifest_fields import encode_manifest
+from megalfs.engine.formats.pointer import Pointer
+from megalfs.engine.formats.profile import DEFAULT_PROFILE
+from megalfs.engine.protocol.bitfield import Run
+from megalfs.engine.protocol.codec import Decoder, encode
+from megalfs.engine.protocol.link import Link
+from megalfs.engine.protocol.messages import HaveRuns, Request
+from megalfs.engine.protocol.names import NameRecord, SignedName
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.protocol.topology import Labels
+from megalfs.engine.protocol.tracker import TrackerAnnouncement
 from megalfs.errors import MegalfsError
-from megalfs.formats import bencode
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import ManifestId, Oid
-from megalfs.formats.layout import Plain, Reading
-from megalfs.formats.manifest_fields import encode_manifest
-from megalfs.formats.pointer import Pointer
-from megalfs.formats.profile import DEFAULT_PROFILE
+from megalfs.git.board.core.notes import Note, NoteAuthor
+from megalfs.git.dht.core import bencode
+from megalfs.git.dht.core.cards import Card
+from megalfs.git.dht.core.server_urls import ServerUrl
 from megalfs.git.lfs.remote_server import parse_offer
+from megalfs.git.repos.core.announcements import FileBody, NodeBody, announce, parse_announcement
+from megalfs.git.repos.core.bundle_protocol import Chunk, Start
+from megalfs.git.repos.core.bundle_protocol import decode as decode_bundle
+from megalfs.git.repos.core.bundle_protocol import encode as encode_bundle
+from megalfs.git.repos.core.gossip_frames import Announce, Want
+from megalfs.git.repos.core.gossip_frames import decode as decode_gossip
+from megalfs.git.repos.core.gossip_frames import encode as encode_gossip
+from megalfs.git.repos.core.repo_state import BundleRef, RepoState, SignedState
+from megalfs.git.repos.core.repoid import RepoId, RepoUrl
 
 OID = Oid(bytes(range(32)))
 
@@ -124,7 +124,7 @@ def between_nodes() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
 
 
 def read_announcement(data: bytes) -> None:
-    """Parses a node's request as a tracker does (`node/calls.py`)."""
+    """Parses a node's request as a tracker does (`engine/swarm/calls.py`)."""
     try:
         said = msgspec.msgpack.decode(data, type=TrackerAnnouncement)
     except msgspec.MsgspecError:

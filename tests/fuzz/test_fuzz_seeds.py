@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fuzz.fuzz_parsers import headers, read_header, targets
 
-from megalfs.formats.layout import Layout
+from megalfs.engine.formats.layout import Layout
 
 
 def test_every_parser_accepts_its_unchanged_inputs() -> None:

@@ -387,8 +387,8 @@ def test_a_pulled_file_is_not_hashed_again(hosts, offer):
     (two.directory / "id").write_bytes((one.directory / "id").read_bytes())  # the same host after a new mount
     code = """
 from pathlib import Path
-from megalfs.store.blobs import Store
-from megalfs.store.root import Root
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 store = Store(Root.open(Path(".megalfs"), create=False))
 print(*(path for path in Path().glob("model*/**/*.*") if not store.oid_at(path)))
 """

@@ -6,8 +6,8 @@
 
 from __future__ import annotations
 
-from megalfs.core.pull import plan
-from megalfs.net.p2p import relayed
+from megalfs.engine.net.peer import relayed
+from megalfs.engine.pull.core import plan
 
 _next_step = plan.next_step
 

@@ -16,9 +16,9 @@ from processes import Megalfs, wait_until
 from real.parts import BINDFS, EXFAT, FUSE, MKFS_EXFAT, RCLONE, need
 from stand_in_hub import StandInHub
 
-from megalfs.node.swarms import IDLE_SWARM_S
-from megalfs.store.blobs import Store
-from megalfs.store.root import Root
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.engine.swarm.swarms import IDLE_SWARM_S
 
 WEIGHTS = Random(7).randbytes(2 << 20)
 FILES = {"config.json": b"{}", "vae/config.json": b"{}", "run.sh": b"true", "model.safetensors": WEIGHTS}

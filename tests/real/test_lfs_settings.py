@@ -20,15 +20,15 @@ import pytest
 from certificates import write_certificate
 from helpers_lfs import requires_git_lfs
 
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net import reach
 from megalfs.errors import NotFoundError
-from megalfs.formats.ids import Oid
-from megalfs.git.lfs.client import LfsClient
+from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.git_user import GIT_USER, GitUser
-from megalfs.git.lfs.patterns import Filter
 from megalfs.git.lfs.server_url import usual_server
-from megalfs.git.lfs.worktree import WorkTree
+from megalfs.git.lfs.worktree.patterns import Filter
+from megalfs.git.lfs.worktree.worktree import WorkTree
 from megalfs.git.lfs_agent_login import log_in
-from megalfs.net import reach
 
 pytestmark = requires_git_lfs
 

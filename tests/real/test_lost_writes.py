@@ -17,16 +17,16 @@ from msgspec.structs import replace
 from nodes import place, publish, running, until
 from stand_in_hub import StandInHub
 
+from megalfs.engine.disk import files, write_behind
+from megalfs.engine.pull.blob.blob import Pull
+from megalfs.engine.pull.request import PullRequest
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.engine.writing.partial import Partial
+from megalfs.engine.writing.write_group import NewFile, record_group, write_group
 from megalfs.errors import MegalfsError
-from megalfs.git.lfs import whole
-from megalfs.git.lfs.unsynced import Unsynced
-from megalfs.node.pull.blob import Pull
-from megalfs.node.pull.request import PullRequest
-from megalfs.store import files, write_behind
-from megalfs.store.blobs import Store
-from megalfs.store.partial import Partial
-from megalfs.store.root import Root
-from megalfs.store.write_group import NewFile, record_group, write_group
+from megalfs.git.lfs.transfers import whole
+from megalfs.git.lfs.transfers.unsynced import Unsynced
 
 CONTENT = Random(3).randbytes(8 << 20)
 # An ext4 whose image has room for all metadata, but for little else. The mounts end with the process.

@@ -15,7 +15,7 @@ import pytest
 from helpers_p2p import P2pNode
 from processes import Done, wait_until
 
-from megalfs.node.api import PULL_PORTS
+from megalfs.engine.api import PULL_PORTS
 
 
 @pytest.fixture

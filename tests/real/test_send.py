@@ -11,7 +11,7 @@ from gateways import behind_gateway, capture
 from machines import Lan, lan
 from processes import Running, wait_until
 
-from megalfs.store.partial_state import read_state
+from megalfs.engine.disk.partial_state import read_state
 
 __all__ = ["lan"]
 

@@ -19,9 +19,9 @@ from real.internet import FORGE, GitServer, key_of, repository, run_on, start_no
 from real.parts import TORSOCKS, need
 from real.tor_network import SOCKS, start_tor
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.relaying import server_name
-from megalfs.net.p2p.certificates import ALPN, ALPN_HTTP
+from megalfs.engine.net.peer.certificates import ALPN, ALPN_HTTP
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.relaying import server_name
 
 __all__ = ["lan"]
 

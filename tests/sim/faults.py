@@ -11,8 +11,8 @@ from random import Random
 
 import numpy as np
 
-from megalfs.core.bitfield import Bitfield
-from megalfs.core.swarm.params import SwarmParams
+from megalfs.engine.protocol.bitfield import Bitfield
+from megalfs.engine.swarm.core.params import SwarmParams
 from sim.network import Host
 from sim.world import Node, World
 

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.announcements import NodeBody, RepoBody, announce, parse_announcement
-from megalfs.core.repos.gossip import Drop, Effect, Gossip, GossipParams, Learned, SendFrame
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.signing import SigningKey
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.git.repos.core.announcements import NodeBody, RepoBody, announce, parse_announcement
+from megalfs.git.repos.core.gossip import Drop, Effect, Gossip, GossipParams, Learned, SendFrame
+from megalfs.git.repos.core.repoid import RepoId
 
 START_S = 1_790_000_000.0
 INTERVAL_S = 10.0

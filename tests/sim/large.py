@@ -8,10 +8,10 @@ from random import Random
 
 import numpy as np
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.topology import Labels
-from megalfs.core.tracker import INTERVAL_S, Listing, TrackedPeer, TrackerTable
-from megalfs.formats.ids import Oid
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.topology import Labels
+from megalfs.engine.protocol.tracker import INTERVAL_S, Listing, TrackedPeer, TrackerTable
 from sim.network import Trunk
 from sim.stopwatch import Stopwatch
 from sim.world import Node, World
@@ -27,7 +27,7 @@ KILLED_ONE_IN = 100
 LOSS = 0.0005  # of blocks and messages, each 0.2 s late then
 RACK_NODES = 32
 TRUNK_RATE = RACK_NODES / 8 * RATE  # into a rack: 8 to 1, as thin as data centres have them
-PEERS_NAMED = 50  # by a tracker in one answer, as real nodes ask (node/announcer.py)
+PEERS_NAMED = 50  # by a tracker in one answer, as real nodes ask (engine/swarm/announcer.py)
 CHECKED_ONE_IN = 200  # steps after which the invariants of a node are looked at; a check costs ten steps
 
 

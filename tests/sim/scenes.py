@@ -9,8 +9,8 @@ from random import Random
 import numpy as np
 import numpy.typing as npt
 
-from megalfs.core.parts import Parts
-from megalfs.core.topology import Labels
+from megalfs.engine.chunk.parts import Parts
+from megalfs.engine.protocol.topology import Labels
 from sim.network import Host, Trunk
 from sim.world import Node, World
 

@@ -8,15 +8,15 @@ from typing import TypeVar
 
 import numpy as np
 
-from megalfs.core.bitfield import Bitfield, Run, runs_of
-from megalfs.core.messages import HaveAll, HaveRuns, SwarmMessage
-from megalfs.core.swarm.effects import PeerId, Send
-from megalfs.core.swarm.meter import Meter
-from megalfs.core.swarm.params import SwarmParams
-from megalfs.core.swarm.peer import PeerKind
-from megalfs.core.swarm.swarm import Swarm
-from megalfs.core.topology import Tier
-from megalfs.formats.ids import ManifestId
+from megalfs.engine.formats.ids import ManifestId
+from megalfs.engine.protocol.bitfield import Bitfield, Run, runs_of
+from megalfs.engine.protocol.messages import HaveAll, HaveRuns, SwarmMessage
+from megalfs.engine.protocol.meter import Meter
+from megalfs.engine.protocol.topology import Tier
+from megalfs.engine.swarm.core.effects import PeerId, Send
+from megalfs.engine.swarm.core.params import SwarmParams
+from megalfs.engine.swarm.core.peer import PeerKind
+from megalfs.engine.swarm.core.swarm import Swarm
 
 MANIFEST = ManifestId(bytes(32))
 PIECE_BYTES = 100_000

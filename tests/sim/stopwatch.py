@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Any
 
-from megalfs.core.swarm.swarm import Swarm
+from megalfs.engine.swarm.core.swarm import Swarm
 
 EVENTS = [
     *("connected", "disconnected", "received", "receiving", "progressed"),

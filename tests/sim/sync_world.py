@@ -9,12 +9,13 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.announcements import FileBody, RepoBody, announce, announce_state
-from megalfs.core.repos.gossip import Gossip, GossipParams, Learned
-from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.sync import (
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.git.repos.core.announcements import FileBody, RepoBody, announce, announce_state
+from megalfs.git.repos.core.gossip import Gossip, GossipParams, Learned
+from megalfs.git.repos.core.repo_state import BundleRef, RepoState, SignedState
+from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.core.sync import (
     Reaction,
     Step,
     SyncSchedule,
@@ -25,7 +26,6 @@ from megalfs.core.repos.sync import (
     react,
     succession,
 )
-from megalfs.formats.ids import Oid
 from sim.gossip_world import GossipWorld, SimNode, parse
 
 SYNC_S = 60.0

@@ -16,15 +16,15 @@ from typing import assert_never
 import numpy as np
 from numpy.typing import NDArray
 
-from megalfs.core.bitfield import Bitfield, Run
-from megalfs.core.messages import CancelRequest, HaveRuns, Request, SwarmMessage
-from megalfs.core.swarm.effects import Ban, Cancel, Completed, Fetch, PeerId, Send, Serve
-from megalfs.core.swarm.params import SwarmParams
-from megalfs.core.swarm.peer import PeerKind
-from megalfs.core.swarm.pieces import Lengths
-from megalfs.core.swarm.swarm import Swarm
-from megalfs.core.topology import Labels, Tier, tier_between
-from megalfs.formats.ids import ManifestId
+from megalfs.engine.formats.ids import ManifestId
+from megalfs.engine.protocol.bitfield import Bitfield, Run
+from megalfs.engine.protocol.messages import CancelRequest, HaveRuns, Request, SwarmMessage
+from megalfs.engine.protocol.topology import Labels, Tier, tier_between
+from megalfs.engine.swarm.core.effects import Ban, Cancel, Completed, Fetch, PeerId, Send, Serve
+from megalfs.engine.swarm.core.params import SwarmParams
+from megalfs.engine.swarm.core.peer import PeerKind
+from megalfs.engine.swarm.core.pieces import Lengths
+from megalfs.engine.swarm.core.swarm import Swarm
 from sim.network import Clock, Flow, Host, Network
 
 MANIFEST = ManifestId(bytes(32))

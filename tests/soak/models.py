@@ -27,7 +27,7 @@ from hf_clients import hf_client
 from processes import Megalfs, free_port, wait_until
 from stand_in_hub import READER, StandInHub
 
-from megalfs.store.hf_directory import NOTES
+from megalfs.hub.cache.directory import NOTES
 from soak.walk import Walk
 
 BASE, TUNED, GATED = MODELS = ("acme/base", "acme/tuned", "acme/gated")

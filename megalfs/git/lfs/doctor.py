@@ -14,14 +14,14 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
-from megalfs.core.link import S3_SCHEME
+from megalfs.engine.net import socks
+from megalfs.engine.net.extras import add_packages
+from megalfs.engine.protocol.link import S3_SCHEME
 from megalfs.errors import MegalfsError
 from megalfs.git.gitcmd import parse_git_version
 from megalfs.git.lfs.server_url import plain_url, spelled_in
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, is_complete, is_current, stub_path
-from megalfs.git.lfs.worktree import WorkTree
-from megalfs.net import socks
-from megalfs.net.extras import add_packages
+from megalfs.git.lfs.worktree.worktree import WorkTree
 
 if TYPE_CHECKING:
     from megalfs.config import Settings

@@ -11,10 +11,10 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
+from megalfs.engine.net import reach
+from megalfs.engine.net.web.routes import Route
 from megalfs.errors import ConfigError
 from megalfs.git.lfs_settings import LfsSettings, own_environ, without_login
-from megalfs.net import reach
-from megalfs.net.routes import Route
 
 
 class GitUser(Struct, frozen=True):

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.engine.net.tasks import Tasks
 from megalfs.git.lfs.service import LfsService
-from megalfs.net.tasks import Tasks
 
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from megalfs.node.node import PeerNode, ServiceFactory
+    from megalfs.engine.node.node import PeerNode, ServiceFactory
 
 log = logging.getLogger(__name__)
 

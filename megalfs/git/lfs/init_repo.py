@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from megalfs.core.link import S3_SCHEME
+from megalfs.engine.net import reach
+from megalfs.engine.protocol.link import S3_SCHEME
 from megalfs.errors import (
     MegalfsError,
     NotAuthorisedError,
@@ -16,13 +17,12 @@ from megalfs.errors import (
     TemporaryError,
     UsageError,
 )
-from megalfs.git.lfs.client import LfsClient
+from megalfs.git.lfs.client.client import LfsClient
+from megalfs.git.lfs.client.requests import NoServerError
 from megalfs.git.lfs.lookup import CONFIG_NAME, NOBODY, RepositoryFile, parse_home
-from megalfs.git.lfs.requests import NoServerError
 from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside, server_of, spelled_url, ssh_url
 from megalfs.git.lfs.setup import LFSCONFIG, git, remote_name
-from megalfs.git.lfs.worktree import WorkTree
-from megalfs.net import reach
+from megalfs.git.lfs.worktree.worktree import WorkTree
 
 # The URL of a repository that names no server, tracker or peer.
 NOWHERE = f"http://{NOBODY}/this-repository-needs-megalfs/"

@@ -18,16 +18,16 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
-from megalfs.core.link import S3_SCHEME, parse_http_url, parse_s3_url
-from megalfs.core.node_key import NodeKey
-from megalfs.core.places import is_loopback, place_fault
-from megalfs.core.sources import Sources
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net import reach
+from megalfs.engine.protocol.link import S3_SCHEME, parse_http_url, parse_s3_url
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.places import is_loopback, place_fault
+from megalfs.engine.protocol.sources import Sources
 from megalfs.errors import ConfigError, MegalfsError, UsageError
-from megalfs.formats.hostport import HostPort
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside
 from megalfs.git.lfs_settings import LfsSettings, decoded
-from megalfs.net import reach
 
 if TYPE_CHECKING:
     from pathlib import Path

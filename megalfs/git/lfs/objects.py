@@ -14,22 +14,22 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.core.bulk import BULK_BYTES_MAX
+from megalfs.engine.disk.claim import silence_s
+from megalfs.engine.disk.files import map_os_errors, real_path, sync_files
+from megalfs.engine.disk.key_log import key_log
+from megalfs.engine.disk.stamp import Stamp
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
+from megalfs.engine.publish.ingest import Published, publish, publish_many
+from megalfs.engine.publish.moves import follow_move
+from megalfs.engine.store.index import Place
+from megalfs.engine.writing.link_file import LinkMode, link_file
 from megalfs.errors import IntegrityError, MegalfsError
-from megalfs.formats.ids import Oid
 from megalfs.git.lfs.setup import git
 from megalfs.git.lfs_settings import storage_at
-from megalfs.store.claim import silence_s
-from megalfs.store.files import map_os_errors, real_path, sync_files
-from megalfs.store.index import Place
-from megalfs.store.ingest import Published, publish, publish_many
-from megalfs.store.key_log import key_log
-from megalfs.store.link_file import LinkMode, link_file
-from megalfs.store.moves import follow_move
-from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
-    from megalfs.store.blobs import Store
+    from megalfs.engine.store.blobs import Store
 
 HASHED_AT_ONCE = 2  # for large objects; each one occupies a core
 GATHER_S = 0.003  # the wait for more objects from the agents of one git-lfs run

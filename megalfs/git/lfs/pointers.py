@@ -7,8 +7,8 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.formats.ids import Oid
-from megalfs.formats.pointer import POINTER_BYTES_MAX, Pointer
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.formats.pointer import POINTER_BYTES_MAX, Pointer
 from megalfs.git.gitcmd import run_git
 from megalfs.git.repos.shared import refs_stamp, shared_refs
 

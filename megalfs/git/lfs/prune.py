@@ -21,26 +21,26 @@ import msgspec
 from msgspec import Meta, Struct
 
 import megalfs_ext
-from megalfs.core.places import is_loopback
-from megalfs.core.sources import Sources
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.places import is_loopback
+from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.pull.blob.offers import ask_offers, node_url
 from megalfs.errors import MegalfsError, NotFoundError, UsageError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
+from megalfs.git.lfs.client.origins import ask_server
 from megalfs.git.lfs.copies import used_by_copies
 from megalfs.git.lfs.objects import object_path, storage_of
-from megalfs.git.lfs.origins import ask_server
 from megalfs.git.lfs.shared_objects import expect_from
-from megalfs.node.pull.offers import ask_offers, node_url
 
 if TYPE_CHECKING:
-    from megalfs.core.manifest import Manifest
-    from megalfs.core.node_key import NodeKey
-    from megalfs.git.lfs.client import LfsClient
+    from megalfs.engine.chunk.manifest import Manifest
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.git.lfs.client.client import LfsClient
     from megalfs.git.lfs.objects import Objects
     from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.node.node import PeerNode
-    from megalfs.store.repos import Repos
+    from megalfs.git.repos.table import Repos
 
 # The sample size per object. It detects a peer that lacks a quarter of the chunks 99 times in 100.
 CHUNKS_SHOWN = 16

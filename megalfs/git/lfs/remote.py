@@ -17,28 +17,28 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct, field
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.refusals import shown
-from megalfs.core.repos.repoid import SCHEMES, RepoId, RepoUrl
+from megalfs.engine.formats import strict_json
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.strict_json import JsonFault
+from megalfs.engine.net import reach
+from megalfs.engine.net.peer.dial import PeerStream, open_stream
+from megalfs.engine.net.peer.stream import FRAME_BYTES_MAX
+from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.refusals import shown
 from megalfs.errors import MegalfsError, RemoteProtocolError, TemporaryError, UsageError
-from megalfs.formats import strict_json
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.strict_json import JsonFault
+from megalfs.git.repos.core.repoid import SCHEMES, RepoId, RepoUrl
 from megalfs.git.repos.pipes import BUSY_S
+from megalfs.git.repos.table import Repos
 from megalfs.git.repos.transfer import read_states
-from megalfs.net import reach
-from megalfs.net.p2p.dial import PeerStream, open_stream
-from megalfs.net.p2p.stream import FRAME_BYTES_MAX
-from megalfs.net.tasks import Tasks
-from megalfs.store.repos import Repos
 
 if TYPE_CHECKING:
-    from megalfs.core.signing import SigningKey
-    from megalfs.formats.ids import Oid
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.protocol.signing import SigningKey
+    from megalfs.engine.store.blobs import Store
     from megalfs.git.lfs.shared_objects import SharedLfs
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.node.node import PeerNode
-    from megalfs.store.blobs import Store
 
 log = logging.getLogger(__name__)
 

@@ -23,25 +23,25 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING
 
-from megalfs.core.node_key import NodeKey
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import SIZE_MAX, Oid
+from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, SpaceError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import SIZE_MAX, Oid
-from megalfs.git.lfs.incoming import receive
 from megalfs.git.lfs.remote import ADDRESSES_MAX, GET, PUT, decode, encode
+from megalfs.git.lfs.server.incoming import receive
 from megalfs.git.lfs.transfer import Transfer
 from megalfs.git.repos.pipes import say_while_busy
-from megalfs.node.threads import for_asker
 
 if TYPE_CHECKING:
-    from megalfs.git.lfs.downloads import Downloads
+    from megalfs.engine.net.peer.stream import Stream
     from megalfs.git.lfs.objects import Intake
     from megalfs.git.lfs.shared_objects import SharedLfs
+    from megalfs.git.lfs.transfers.downloads import Downloads
+    from megalfs.git.repos.p2p import P2p
     from megalfs.git.repos.server import GitServing
     from megalfs.git.repos.sync import RepoSync
-    from megalfs.net.p2p.stream import Stream
-    from megalfs.node.p2p import P2p
-    from megalfs.store.repos import Repo, Repos
+    from megalfs.git.repos.table import Repo, Repos
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ partial is kept.
     <lfs storage>/megalfs/        partials and objects where the storage is on another file system than the root;
                                   hand-overs, `<oid>.<random>.out`, which git-lfs renames to their place
 
-Files in both stores are never edited, so hard links between them are safe; `store/stamp.py` says how such a
+Files in both stores are never edited, so hard links between them are safe; `engine/disk/stamp.py` says how such a
 file is watched. Files a person published are never hard-linked into a git store.
 
 The entry points add this service to a node by passing it to `node.api.run_node`.
@@ -27,28 +27,28 @@ from typing import TYPE_CHECKING
 import msgspec
 from aiohttp import web
 
+from megalfs.engine.formats.ids import Oid
 from megalfs.errors import MegalfsError, UsageError
-from megalfs.formats.ids import Oid
-from megalfs.git.lfs.client import LfsClient
-from megalfs.git.lfs.downloads import Downloads
+from megalfs.git.lfs.client.client import LfsClient
+from megalfs.git.lfs.client.logins import REFUSED
 from megalfs.git.lfs.git_user import GIT_USER
-from megalfs.git.lfs.logins import REFUSED
 from megalfs.git.lfs.objects import Intake, Objects
 from megalfs.git.lfs.prune import Elsewhere, Prune, PruneRequest
 from megalfs.git.lfs.remote import DirectLinks, Remotes
-from megalfs.git.lfs.server import LINES_TYPE, LfsServer, line_of, read_body
+from megalfs.git.lfs.server.server import LINES_TYPE, LfsServer, line_of, read_body
 from megalfs.git.lfs.setup import clone_settings, settle_clone, watch_locks
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.trackers import RepositoryTrackers
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.git.lfs.uploads import LfsUploads
-from megalfs.store.repos import Repos
+from megalfs.git.lfs.transfers.downloads import Downloads
+from megalfs.git.lfs.transfers.uploads import LfsUploads
+from megalfs.git.repos.table import Repos
 
 if TYPE_CHECKING:
     from aiohttp import StreamReader
 
+    from megalfs.engine.node.node import PeerNode, ServiceFactory
     from megalfs.git.lfs.remote import Links
-    from megalfs.node.node import PeerNode, ServiceFactory
 
 log = logging.getLogger(__name__)
 

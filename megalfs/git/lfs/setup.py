@@ -19,12 +19,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, get_args
 
+from megalfs.engine.disk.files import map_os_errors, write_atomic
 from megalfs.errors import StoreError
 from megalfs.git.gitcmd import git_as_user
 from megalfs.git.lfs.lookup import NOBODY
 from megalfs.git.lfs.server_url import SCHEMES, spelled_url
 from megalfs.git.lfs_settings import CLONES, clone_settings_name
-from megalfs.store.files import map_os_errors, write_atomic
 
 Scope = Literal["global", "system", "local"]
 

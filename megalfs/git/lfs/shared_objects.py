@@ -14,22 +14,22 @@ from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.engine.disk.files import exists, real_path
+from megalfs.engine.disk.mounts import MountHangError, real_unless_hanging, using
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.store.root import REPOS_NAME
 from megalfs.errors import MegalfsError, StoreError
-from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Objects, object_path, storage_of
 from megalfs.git.lfs.pointers import is_shown, referenced, shown_among
 from megalfs.git.repos.bundles import index_bundle, scratch_repository
 from megalfs.git.repos.shared import check_present
-from megalfs.store.files import exists, real_path
-from megalfs.store.mounts import MountHangError, real_unless_hanging, using
-from megalfs.store.repos import Repos
-from megalfs.store.root import REPOS_NAME
+from megalfs.git.repos.table import Repos
 
 if TYPE_CHECKING:
-    from megalfs.core.repos.repo_state import RepoState
-    from megalfs.core.repos.repoid import RepoId
-    from megalfs.store.blobs import Store
-    from megalfs.store.repos import Repo
+    from megalfs.engine.store.blobs import Store
+    from megalfs.git.repos.core.repo_state import RepoState
+    from megalfs.git.repos.core.repoid import RepoId
+    from megalfs.git.repos.table import Repo
 
 log = logging.getLogger(__name__)
 

@@ -13,17 +13,17 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from megalfs.engine.disk.files import optional_file, write_atomic
+from megalfs.engine.formats.ids import Oid
 from megalfs.errors import UsageError
-from megalfs.formats.ids import Oid
-from megalfs.store.files import optional_file, write_atomic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
+    from megalfs.engine.node.node import PeerNode
     from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.node.node import PeerNode
 
 OBJECTS_MAX = 100_000  # announced to one tracker
 REPOSITORIES_MAX = 10_000

@@ -12,9 +12,9 @@ import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
 from megalfs.errors import UsageError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
 from megalfs.git.lfs.git_user import GitUser, git_user
 from megalfs.git.lfs.lookup import LfsServers, find_sources, later_trackers
 from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside, server_of, spelled_in, ssh_url

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.ethereum import address_of
+from megalfs.engine.disk.files import map_os_errors, write_atomic, write_new
+from megalfs.engine.formats.text import decode_text
+from megalfs.engine.store.root import Root
 from megalfs.errors import ConfigError, NotFoundError
-from megalfs.formats.text import decode_text
 from megalfs.git.mango.contract import MangoContract
-from megalfs.net.ethereum_rpc import EthereumNode
-from megalfs.store.files import map_os_errors, write_atomic, write_new
-from megalfs.store.root import Root
+from megalfs.git.mango.core.ethereum import address_of
+from megalfs.git.mango.ethereum_rpc import EthereumNode
 
 if TYPE_CHECKING:
     from megalfs.config import Settings

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.ethereum import decode_number, decode_string, encode_call, parse_address
-from megalfs.core.repos.snapshots import StorageName
 from megalfs.errors import NotFoundError, PolicyError
-from megalfs.net.ethereum_rpc import RevertedError
+from megalfs.git.mango.core.ethereum import decode_number, decode_string, encode_call, parse_address
+from megalfs.git.mango.core.snapshots import StorageName
+from megalfs.git.mango.ethereum_rpc import RevertedError
 
 if TYPE_CHECKING:
-    from megalfs.net.ethereum_rpc import EthereumNode
+    from megalfs.git.mango.ethereum_rpc import EthereumNode
 
 # The limits of mango.vy.
 PUSH_REFS_MAX = 32

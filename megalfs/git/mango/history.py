@@ -6,7 +6,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.snapshots import (
+from megalfs.engine.disk.files import write_atomic
+from megalfs.errors import IntegrityError, MegalfsError
+from megalfs.git.gitcmd import STRANGERS_OBJECT_BYTES_MAX
+from megalfs.git.mango.core.snapshots import (
     SNAPSHOT_BYTES_MAX,
     MangoSnapshot,
     SnapshotEntry,
@@ -15,9 +18,6 @@ from megalfs.core.repos.snapshots import (
     decode_object,
     tips_of,
 )
-from megalfs.errors import IntegrityError, MegalfsError
-from megalfs.git.gitcmd import STRANGERS_OBJECT_BYTES_MAX
-from megalfs.store.files import write_atomic
 
 if TYPE_CHECKING:
     from megalfs.git.mango.contract import MangoContract

@@ -11,10 +11,10 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from megalfs.core.repos.refs import object_format
 from megalfs.errors import IntegrityError, StoreError, UsageError
-from megalfs.formats.pack import HEADER, PackReader, entry_header
 from megalfs.git.gitcmd import OLD_HISTORY, STRANGERS_OBJECT_BYTES_MAX, run_git
+from megalfs.git.repos.core.pack import HEADER, PackReader, entry_header
+from megalfs.git.repos.core.refs import object_format
 
 # Source code inflates to about five times its size, and a zlib bomb to a thousand times.
 INFLATION_MAX = 100

@@ -12,18 +12,18 @@ from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 from megalfs import config
-from megalfs.core.repos.refs import object_format
-from megalfs.core.repos.snapshots import HEAD, MangoUrl, default_branch, usable_refs
+from megalfs.engine.disk.files import map_os_errors
+from megalfs.engine.net import socks
 from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.git.gitcmd import check_git, git_as_user
+from megalfs.git.helpers.remote_helper import EXIT_FAILED, choose_root, say
 from megalfs.git.mango.account import MangoAccount
 from megalfs.git.mango.contract import ContractState
+from megalfs.git.mango.core.snapshots import HEAD, MangoUrl, default_branch, usable_refs
 from megalfs.git.mango.history import MangoHistory
 from megalfs.git.mango.local_repository import LocalRepository
 from megalfs.git.mango.storage import MangoStorage
-from megalfs.git.repos.remote_helper import EXIT_FAILED, choose_root, say
-from megalfs.net import socks
-from megalfs.store.files import map_os_errors
+from megalfs.git.repos.core.refs import object_format
 
 PROBLEMS_SHOWN_MAX = 5
 _OPTIONS = frozenset({"verbosity", "object-format", "dry-run", "atomic", "cas", "force-if-includes"})

@@ -9,8 +9,11 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.ethereum import address_of
-from megalfs.core.repos.snapshots import (
+from megalfs.errors import BusyError, ConfigError, NotAuthorisedError, PolicyError, StoreError, UsageError
+from megalfs.git.gitcmd import git_as_user, run_git
+from megalfs.git.mango.contract import PUSH_REFS_MAX, REF_BYTES_MAX
+from megalfs.git.mango.core.ethereum import address_of
+from megalfs.git.mango.core.snapshots import (
     HEAD,
     IPFS,
     MEGALFS,
@@ -23,14 +26,11 @@ from megalfs.core.repos.snapshots import (
     encode_object,
     usable_refs,
 )
-from megalfs.errors import BusyError, ConfigError, NotAuthorisedError, PolicyError, StoreError, UsageError
-from megalfs.git.gitcmd import git_as_user, run_git
-from megalfs.git.mango.contract import PUSH_REFS_MAX, REF_BYTES_MAX
+from megalfs.git.mango.ethereum_rpc import RevertedError
 from megalfs.git.mango.history import OBJECT_BYTES_MAX, remember_packs
 from megalfs.git.personas import Persona
 from megalfs.git.repos.bundles import kinds_of
-from megalfs.net.ethereum_rpc import RevertedError
-from megalfs.store.repos import Repo, Repos
+from megalfs.git.repos.table import Repo, Repos
 
 if TYPE_CHECKING:
     from megalfs.git.mango.account import MangoAccount

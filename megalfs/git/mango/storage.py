@@ -10,7 +10,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.snapshots import IPFS, MEGALFS, StorageName
+from megalfs.engine.disk.files import nonce, sync
 from megalfs.errors import (
     ConfigError,
     IntegrityError,
@@ -19,8 +19,8 @@ from megalfs.errors import (
     PolicyError,
     TemporaryError,
 )
-from megalfs.net.ipfs import IpfsNode
-from megalfs.store.files import nonce, sync
+from megalfs.git.mango.core.snapshots import IPFS, MEGALFS, StorageName
+from megalfs.git.mango.ipfs import IpfsNode
 
 if TYPE_CHECKING:
     from megalfs.git.mango.account import MangoAccount
@@ -103,8 +103,8 @@ class MangoStorage:
         return directory
 
     def _publish(self, path: Path) -> str:
-        from megalfs.store.blobs import Store
-        from megalfs.store.ingest import publish
+        from megalfs.engine.publish.ingest import publish
+        from megalfs.engine.store.blobs import Store
 
         moved = self._blobs / f".{nonce()}"
         try:
@@ -122,11 +122,11 @@ class MangoStorage:
     def _pull(self, names: Sequence[StorageName]) -> None:
         import asyncio
 
-        from megalfs.formats.ids import Oid
-        from megalfs.node.api import run_pull
-        from megalfs.node.event_loop import run_loop
-        from megalfs.node.pull.request import PullOptions
-        from megalfs.store.blobs import Store
+        from megalfs.engine.api import run_pull
+        from megalfs.engine.formats.ids import Oid
+        from megalfs.engine.net.event_loop import run_loop
+        from megalfs.engine.pull.request import PullOptions
+        from megalfs.engine.store.blobs import Store
 
         if not all(each.size for each in names):
             raise IntegrityError("the reference to a blob lacks its size")

@@ -1,1 +1,1 @@
-"""Git repositories between nodes: sharing, syncing, and the remote helper."""
+"""Git repositories between nodes: sharing, syncing, and serving them to git."""

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from megalfs.engine.disk.files import real_path
+from megalfs.engine.publish.unpublishing import forget_files
 from megalfs.git.repos.bundles_again import applied_bundles, has_header
-from megalfs.store.files import real_path
-from megalfs.store.unpublishing import forget_files
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-    from megalfs.core.repos.repoid import RepoId
-    from megalfs.formats.ids import Oid
-    from megalfs.store.blobs import Store
-    from megalfs.store.repos import Repo, Repos
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.store.blobs import Store
+    from megalfs.git.repos.core.repoid import RepoId
+    from megalfs.git.repos.table import Repo, Repos
 
 
 def named_bundles(repos: Repos, repo: Repo) -> set[Oid]:

@@ -8,24 +8,24 @@ from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.repo_state import BundleRef
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.sync import holders
-from megalfs.core.sources import Sources
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.publish.ingest import take_up
+from megalfs.engine.pull.blob.blob import Pull
+from megalfs.engine.pull.request import PullRequest
 from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, TemporaryError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
 from megalfs.git.repos.bundle_access import adopt_bundle, may_use
-from megalfs.node.pull.blob import Pull
-from megalfs.node.pull.request import PullRequest
-from megalfs.store.ingest import take_up
+from megalfs.git.repos.core.repo_state import BundleRef
+from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.core.sync import holders
 
 if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.git.repos.p2p import P2p
+    from megalfs.git.repos.table import Repos
     from megalfs.git.repos.transfer import BundleTransfer
-    from megalfs.node.node import PeerNode
-    from megalfs.node.p2p import P2p
-    from megalfs.store.repos import Repos
 
 log = logging.getLogger(__name__)
 

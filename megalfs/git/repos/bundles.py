@@ -15,17 +15,17 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.refs import ObjectFormat, object_format
-from megalfs.core.repos.repo_state import BundleRef, RepoState
-from megalfs.core.repos.versions import PatchVersion
+from megalfs.engine.disk.files import map_os_errors, sync_files
+from megalfs.engine.formats.ids import Oid
 from megalfs.errors import IntegrityError, StoreError, UsageError
-from megalfs.formats.ids import Oid
+from megalfs.git.board.core.versions import PatchVersion
 from megalfs.git.gitcmd import OLD_HISTORY, Setting, check_git, only_writer, run_git
 from megalfs.git.repos.bundles_again import has_header, keep_header, read_header
-from megalfs.store.files import map_os_errors, sync_files
+from megalfs.git.repos.core.refs import ObjectFormat, object_format
+from megalfs.git.repos.core.repo_state import BundleRef, RepoState
 
 if TYPE_CHECKING:
-    from megalfs.store.repos import Repos
+    from megalfs.git.repos.table import Repos
 
 PATCH_BYTES_MAX = 16 << 20  # large files are for git-lfs
 

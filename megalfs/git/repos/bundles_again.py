@@ -9,12 +9,12 @@ import hashlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from megalfs.core.repos.refs import REFS_MAX, ObjectFormat, object_format
-from megalfs.core.repos.repo_state import BundleRef
+from megalfs.engine.disk.files import map_os_errors, write_atomic
+from megalfs.engine.formats.ids import Oid
 from megalfs.errors import IntegrityError, NotFoundError
-from megalfs.formats.ids import Oid
 from megalfs.git.gitcmd import only_writer, run_git
-from megalfs.store.files import map_os_errors, write_atomic
+from megalfs.git.repos.core.refs import REFS_MAX, ObjectFormat, object_format
+from megalfs.git.repos.core.repo_state import BundleRef
 
 HEADER_BYTES_MAX = 16 << 20  # a header lists refs and prerequisite commits
 _HEADERS = "megalfs-bundles"  # a directory in the copy, with the header of each applied bundle

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from megalfs.core.repos.repoid import RepoId
 from megalfs.errors import BusyError, NotFoundError, PolicyError, UsageError
 from megalfs.git.gitcmd import run_git
-from megalfs.store.repos import Clone, Repos
+from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.table import Clone, Repos
 
 
 def clone_repository(repos: Repos, repo: RepoId, output: Path) -> int:

@@ -12,18 +12,18 @@ import hmac
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from megalfs.core.node_key import NodeKey
+from megalfs.engine.net.peer.sealed import derive
+from megalfs.engine.net.peer.stream import Stream
+from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.access import NO_INVITATION
+from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError, NotFoundError
-from megalfs.net.p2p.stream import Stream
-from megalfs.net.sealed import derive
-from megalfs.node.events import tell
-from megalfs.node.threads import for_asker
-from megalfs.store.access import NO_INVITATION
 
 if TYPE_CHECKING:
-    from megalfs.core.repos.repoid import RepoUrl
-    from megalfs.node.p2p import P2p
-    from megalfs.store.repos import Repo, Repos
+    from megalfs.git.repos.core.repoid import RepoUrl
+    from megalfs.git.repos.p2p import P2p
+    from megalfs.git.repos.table import Repo, Repos
 
 SERVICE = "invite"
 

@@ -14,8 +14,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.refs import SHA1_BYTES, object_format, object_name, parse_commit
-from megalfs.core.repos.repoid import RepoUrl
+from megalfs.engine.net import reach
+from megalfs.engine.net.peer.dial import open_stream
+from megalfs.engine.net.peer.stream import FRAME_BYTES_MAX, Stream
+from megalfs.engine.net.threads import Turns, for_asker
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
@@ -26,16 +28,14 @@ from megalfs.errors import (
 )
 from megalfs.git.gitcmd import run_git
 from megalfs.git.repos.bundles import has_objects, kinds_of, reachable_objects
+from megalfs.git.repos.core.refs import SHA1_BYTES, object_format, object_name, parse_commit
+from megalfs.git.repos.core.repoid import RepoUrl
 from megalfs.git.repos.shared import check_present, shown_tips
-from megalfs.net import reach
-from megalfs.net.p2p.dial import open_stream
-from megalfs.net.p2p.stream import FRAME_BYTES_MAX, Stream
-from megalfs.node.threads import Turns, for_asker
 
 if TYPE_CHECKING:
-    from megalfs.core.node_key import NodeKey
-    from megalfs.store.repos import Repo, Repos
-    from megalfs.store.root import Root
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.engine.store.root import Root
+    from megalfs.git.repos.table import Repo, Repos
 
 OBJECT_BYTES_MAX = 1 << 30
 LISTS_MAX = 16  # repositories whose objects are listed in memory

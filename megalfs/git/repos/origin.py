@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.repos.repoid import SCHEMES, RepoId, RepoUrl
 from megalfs.errors import NotFoundError, StoreError, UsageError
 from megalfs.git.gitcmd import git_as_user
+from megalfs.git.repos.core.repoid import SCHEMES, RepoId, RepoUrl
 from megalfs.git.repos.shared import root_commit
-from megalfs.store.repos import Repo
+from megalfs.git.repos.table import Repo
 
 if TYPE_CHECKING:
-    from megalfs.store.repos import Repos
+    from megalfs.git.repos.table import Repos
 
 
 class CurrentRepo(Struct, frozen=True):

@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.config import PERSONA_FILE
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.refs import fit_in_state
-from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
-from megalfs.core.repos.sync import succession
+from megalfs.engine.disk.files import has_bytes
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.publish.ingest import publish
 from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, StoreError, UsageError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import Objects
@@ -24,6 +23,9 @@ from megalfs.git.lfs.pointers import referenced
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.repos.bundle_access import delete_past_bundles
 from megalfs.git.repos.bundles import kinds_of, make_bundle
+from megalfs.git.repos.core.refs import fit_in_state
+from megalfs.git.repos.core.repo_state import BundleRef, RepoState, SignedState
+from megalfs.git.repos.core.sync import succession
 from megalfs.git.repos.push_log import read_pushes
 from megalfs.git.repos.shared import (
     SharedRefs,
@@ -37,14 +39,12 @@ from megalfs.git.repos.shared import (
     shared_refs,
     snapshot,
 )
-from megalfs.store.files import has_bytes
-from megalfs.store.ingest import publish
-from megalfs.store.repos import Repo, Repos
+from megalfs.git.repos.table import Repo, Repos
 
 if TYPE_CHECKING:
-    from megalfs.formats.ids import Oid
-    from megalfs.store.blobs import Store
-    from megalfs.store.root import Root
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.root import Root
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
+from megalfs.engine.net.peer.stream import FRAME_BYTES_MAX, Stream
 from megalfs.errors import MegalfsError, TemporaryError
-from megalfs.net.p2p.stream import FRAME_BYTES_MAX, Stream
 
 BLOCK_BYTES = FRAME_BYTES_MAX  # a link's largest frame, for the fewest iterations of the loop
 BUSY_S = 5.0

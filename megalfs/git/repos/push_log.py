@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.refs import check_ref
-from megalfs.core.repos.repoid import RepoId
+from megalfs.engine.disk.files import map_os_errors
+from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import UsageError
-from megalfs.store.files import map_os_errors
+from megalfs.git.repos.core.refs import check_ref
+from megalfs.git.repos.core.repoid import RepoId
 
 if TYPE_CHECKING:
-    from megalfs.store.root import Root
+    from megalfs.engine.store.root import Root
 
 READ_BYTES_MAX = 4 << 20  # about the last ten thousand lines
 

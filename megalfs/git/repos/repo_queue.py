@@ -7,13 +7,13 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.sync import SyncSchedule
+from megalfs.engine.net.tasks import log_failure, wait_at_most
 from megalfs.errors import MegalfsError
-from megalfs.net.tasks import log_failure, wait_at_most
+from megalfs.git.repos.core.sync import SyncSchedule
 
 if TYPE_CHECKING:
-    from megalfs.core.repos.repoid import RepoId
-    from megalfs.node.node import PeerNode
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.git.repos.core.repoid import RepoId
 
 log = logging.getLogger(__name__)
 

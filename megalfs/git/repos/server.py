@@ -16,9 +16,12 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.places import place_for
-from megalfs.core.repos.refs import format_refs
+from megalfs.engine.disk.files import write_atomic, write_if_changed
+from megalfs.engine.net.peer.stream import Stream
+from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.places import place_for
+from megalfs.engine.store.root import Root
 from megalfs.errors import (
     BusyError,
     MegalfsError,
@@ -27,19 +30,16 @@ from megalfs.errors import (
     PolicyError,
     TemporaryError,
 )
+from megalfs.git.dht.mirrors import Mirrors
 from megalfs.git.gitcmd import Setting, check_git, end_git, run_git, start_git
-from megalfs.git.repos.mirrors import Mirrors
+from megalfs.git.repos.core.refs import format_refs
 from megalfs.git.repos.objects import SharedObjects
 from megalfs.git.repos.owner import check_persona
 from megalfs.git.repos.pipes import LinkPipe, Pipe, StreamPipe, splice
 from megalfs.git.repos.push_log import push_log
 from megalfs.git.repos.shared import check_present, place_to_clone, refs_under_patches, snapshot
+from megalfs.git.repos.table import Repo, Repos
 from megalfs.git.repos.wants import CheckedPipe
-from megalfs.net.p2p.stream import Stream
-from megalfs.node.threads import for_asker
-from megalfs.store.files import write_atomic, write_if_changed
-from megalfs.store.repos import Repo, Repos
-from megalfs.store.root import Root
 
 log = logging.getLogger(__name__)
 

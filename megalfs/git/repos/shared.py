@@ -12,13 +12,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.refs import REFS_MAX, SHA1_BYTES, check_ref, fit_in_state, parse_commit
-from megalfs.core.repos.repo_state import check_description
-from megalfs.core.repos.repoid import RepoId, parse_repo_name
-from megalfs.errors import BusyError, NotAuthorisedError, NotFoundError, StoreError, UsageError
-from megalfs.git.gitcmd import check_git, run_git
-from megalfs.store.files import (
+from megalfs.engine.disk.files import (
     ABSENT,
     exists,
     has_bytes,
@@ -27,8 +21,14 @@ from megalfs.store.files import (
     sync_files,
     write_atomic,
 )
-from megalfs.store.mounts import hangs, using, watched
-from megalfs.store.repos import Repo, Repos
+from megalfs.engine.disk.mounts import hangs, using, watched
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.errors import BusyError, NotAuthorisedError, NotFoundError, StoreError, UsageError
+from megalfs.git.gitcmd import check_git, run_git
+from megalfs.git.repos.core.refs import REFS_MAX, SHA1_BYTES, check_ref, fit_in_state, parse_commit
+from megalfs.git.repos.core.repo_state import check_description
+from megalfs.git.repos.core.repoid import RepoId, parse_repo_name
+from megalfs.git.repos.table import Repo, Repos
 
 DEFAULT_BRANCH = "refs/heads/main"
 ROOT_KEY = "megalfs.root"

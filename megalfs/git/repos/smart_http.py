@@ -17,18 +17,18 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from megalfs.core.repos.refs import parse_commit
-from megalfs.core.repos.repoid import RepoId, parse_repo_name
+from megalfs.engine.net.threads import Turns, for_asker
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
 from megalfs.git.gitcmd import end_git, start_git
+from megalfs.git.repos.core.refs import parse_commit
+from megalfs.git.repos.core.repoid import RepoId, parse_repo_name
 from megalfs.git.repos.objects import SharedObjects
 from megalfs.git.repos.server import GitServing, serving_settings
 from megalfs.git.repos.shared import place_to_clone, shown_tips
 from megalfs.git.repos.wants import only_shown
-from megalfs.node.threads import Turns, for_asker
 
 if TYPE_CHECKING:
-    from megalfs.store.repos import Repo, Repos
+    from megalfs.git.repos.table import Repo, Repos
 
 PAGE_MAX = 50_000
 PAGE_DEFAULT = 10_000

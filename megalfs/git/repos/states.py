@@ -10,19 +10,19 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.announcements import RepoBody
-from megalfs.core.repos.repo_state import SignedState
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.sync import Reaction, is_joined, react, usable, who_is_behind, withdrawn_seq
+from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, RemoteProtocolError
-from megalfs.node.threads import for_asker
-from megalfs.store.repos import Repo
+from megalfs.git.repos.core.announcements import RepoBody
+from megalfs.git.repos.core.repo_state import SignedState
+from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.core.sync import Reaction, is_joined, react, usable, who_is_behind, withdrawn_seq
+from megalfs.git.repos.table import Repo
 
 if TYPE_CHECKING:
+    from megalfs.git.repos.p2p import P2p
+    from megalfs.git.repos.table import Repos
     from megalfs.git.repos.transfer import BundleTransfer
-    from megalfs.node.p2p import P2p
-    from megalfs.store.repos import Repos
 
 log = logging.getLogger(__name__)
 

@@ -3,7 +3,7 @@
     receive a state -> check it against the known states -> fetch its bundles from the swarm, or over a link
     -> set our bare copy to exactly its refs -> announce and seed the bundles
 
-core/repos/sync.py makes the decisions. This module carries them out, one repository at a time.
+git/repos/core/sync.py makes the decisions. This module carries them out, one repository at a time.
 """
 
 from __future__ import annotations
@@ -16,13 +16,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.announcements import FileBody, NodeBody, RepoBody
-from megalfs.core.repos.gossip import Learned
-from megalfs.core.repos.refs import object_format
-from megalfs.core.repos.repo_state import RepoState, SignedState
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.sync import Step, SyncSchedule, announced_seq, next_step
+from megalfs.engine.disk.mounts import using, watched
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.tasks import Tasks, log_failure, wait_at_most
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.swarm.events import tell
+from megalfs.engine.swarm.troubles import Troubles
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
@@ -31,25 +30,26 @@ from megalfs.errors import (
     SpaceError,
     TemporaryError,
 )
-from megalfs.formats.hostport import HostPort
 from megalfs.git.repos.bundle_access import delete_past_bundles, restrict_bundles
 from megalfs.git.repos.bundle_sources import BundleSources
 from megalfs.git.repos.bundles import apply_bundles, make_mirror, torn_files
 from megalfs.git.repos.bundles_again import applied_bundles
+from megalfs.git.repos.core.announcements import FileBody, NodeBody, RepoBody
+from megalfs.git.repos.core.gossip import Learned
+from megalfs.git.repos.core.refs import object_format
+from megalfs.git.repos.core.repo_state import RepoState, SignedState
+from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.core.sync import Step, SyncSchedule, announced_seq, next_step
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.shared import check_present, refs_stamp
 from megalfs.git.repos.states import StateIntake
+from megalfs.git.repos.table import Repo
 from megalfs.git.repos.transfer import BundleTransfer, forget_partials
-from megalfs.net.tasks import Tasks, log_failure, wait_at_most
-from megalfs.node.events import tell
-from megalfs.node.troubles import Troubles
-from megalfs.store.mounts import using, watched
-from megalfs.store.repos import Repo
 
 if TYPE_CHECKING:
-    from megalfs.node.node import PeerNode
-    from megalfs.node.p2p import P2p
-    from megalfs.store.repos import Repos
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.git.repos.p2p import P2p
+    from megalfs.git.repos.table import Repos
 
 log = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """Transfers bundles and states over links, as client and as server.
 
-The service `bundle` uses the protocol of core/repos/bundle_protocol.py. The service `state` returns a repository's
+The service `bundle` uses the protocol of git/repos/core/bundle_protocol.py. The service `state` returns a repository's
 states after the number in the subject (`did:repo:z...#7`), the oldest first. So a node that was offline can verify the
 chain.
 
@@ -19,20 +19,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.bundle_protocol import (
-    CHUNK_BYTES,
-    BundleReceiver,
-    BundleRequest,
-    Chunk,
-    Done,
-    Start,
-    decode,
-    encode,
-)
-from megalfs.core.repos.repo_state import STATE_BYTES_MAX, BundleRef, SignedState
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.sync import GAP_MAX
+from megalfs.engine.disk.files import map_os_errors, sync_files, write_all
+from megalfs.engine.disk.stamp import ChangedError
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.stream import FRAME_BYTES_MAX, Stream
+from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
@@ -42,19 +34,27 @@ from megalfs.errors import (
     TemporaryError,
     UsageError,
 )
-from megalfs.formats.ids import Oid
 from megalfs.git.repos.bundle_access import may_use, named_bundles
 from megalfs.git.repos.bundles_again import remake_bundle
-from megalfs.net.p2p.stream import FRAME_BYTES_MAX, Stream
-from megalfs.node.threads import for_asker
-from megalfs.store.files import map_os_errors, sync_files, write_all
-from megalfs.store.stamp import ChangedError
+from megalfs.git.repos.core.bundle_protocol import (
+    CHUNK_BYTES,
+    BundleReceiver,
+    BundleRequest,
+    Chunk,
+    Done,
+    Start,
+    decode,
+    encode,
+)
+from megalfs.git.repos.core.repo_state import STATE_BYTES_MAX, BundleRef, SignedState
+from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.core.sync import GAP_MAX
 
 if TYPE_CHECKING:
-    from megalfs.node.p2p import P2p
-    from megalfs.store.blobs import Store
-    from megalfs.store.open_blob import OpenBlob
-    from megalfs.store.repos import Repos
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.open_blob import OpenBlob
+    from megalfs.git.repos.p2p import P2p
+    from megalfs.git.repos.table import Repos
 
 log = logging.getLogger(__name__)
 

@@ -13,10 +13,11 @@ import pytest
 from nodes import running, until
 
 from megalfs.cli.main import main as megalfs
-from megalfs.git.lfs import downloads, objects
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.git.lfs import objects
 from megalfs.git.lfs.service import LfsService
-from megalfs.store.blobs import Store
-from megalfs.store.root import Root
+from megalfs.git.lfs.transfers import downloads
 
 
 def age(monkeypatch: pytest.MonkeyPatch, *paths: Path) -> None:

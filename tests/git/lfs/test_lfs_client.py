@@ -18,17 +18,17 @@ from typing import ClassVar, NamedTuple
 import pytest
 from nodes import until
 
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net import reach
+from megalfs.engine.net.web.webseed import Origin
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, OriginRefusedError, TemporaryError
-from megalfs.formats.ids import Oid
-from megalfs.git.lfs.addresses import moved_server
-from megalfs.git.lfs.client import LfsClient
+from megalfs.git.lfs.client.addresses import moved_server
+from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.git_user import GIT_USER, GitUser
-from megalfs.git.lfs.patterns import Filter
+from megalfs.git.lfs.worktree.patterns import Filter
 from megalfs.git.lfs_agent_login import log_in
 from megalfs.git.lfs_agent_push import Push
 from megalfs.git.lfs_settings import LfsSettings
-from megalfs.net import reach
-from megalfs.net.webseed import Origin
 
 OID = "cd" * 32
 CONTENT = Random(3).randbytes(700_000)

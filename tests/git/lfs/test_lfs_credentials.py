@@ -13,14 +13,14 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from certificates import write_certificate
 
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net import reach
 from megalfs.errors import ConfigError
-from megalfs.formats.ids import Oid
-from megalfs.git.lfs.client import LfsClient
+from megalfs.git.lfs.client.client import LfsClient
+from megalfs.git.lfs.client.logins import Logins
+from megalfs.git.lfs.client.requests import ForbiddenError, Requests
 from megalfs.git.lfs.git_user import GitUser
-from megalfs.git.lfs.logins import Logins
-from megalfs.git.lfs.requests import ForbiddenError, Requests
 from megalfs.git.lfs_settings import LfsSettings
-from megalfs.net import reach
 
 SERVER = "https://forge.example/a.git/info/lfs"
 

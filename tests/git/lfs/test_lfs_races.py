@@ -17,16 +17,16 @@ from msgspec.structs import replace
 from sim.loop import run
 
 from megalfs.config import Settings
-from megalfs.core.signing import SigningKey
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.pull.blob.blob import Pull
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError, StoreError
-from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Intake
 from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.node.node import PeerNode
-from megalfs.node.pull.blob import Pull
-from megalfs.store.blobs import Store
-from megalfs.store.root import Root
 
 SERVER = "http://127.0.0.1:1/a.git/info/lfs"  # never dialled: `Forge` replaces the session
 CONTENTS = {Oid(sha256(data).digest()): data for data in (b"%04d" % number for number in range(24))}
@@ -148,8 +148,10 @@ def test_each_upload_ends_and_done_means_stored(
     monkeypatch.setattr(aiohttp, "ClientSession", lambda **_: forge)
     monkeypatch.setattr(Intake, "take_in", lambda *_, **__: asyncio.sleep(rng.choice([0, 0.1, 20])))
     monkeypatch.setattr(Intake, "take_all", lambda *_: asyncio.sleep(rng.choice([0, 0.1, 20]), {}))
-    monkeypatch.setattr("megalfs.git.lfs.destinations._pushed_sizes", lambda _: dict.fromkeys(CONTENTS, 4))
-    monkeypatch.setattr("megalfs.git.lfs.uploads.PROGRESS_S", None)  # its timer would hide a hang
+    monkeypatch.setattr(
+        "megalfs.git.lfs.transfers.destinations._pushed_sizes", lambda _: dict.fromkeys(CONTENTS, 4)
+    )
+    monkeypatch.setattr("megalfs.git.lfs.transfers.uploads.PROGRESS_S", None)  # its timer would hide a hang
     done = run(push_twice(store, tmp_path, forge, rng, fault_share))
     if not fault_share:
         assert done == 2 * len(CONTENTS)
@@ -200,5 +202,5 @@ def test_agents_continue_when_prefetching_fails(
         )
         await service.close()
 
-    monkeypatch.setattr("megalfs.git.lfs.small._small_objects", fail)
+    monkeypatch.setattr("megalfs.git.lfs.transfers.small._small_objects", fail)
     run(scene())

@@ -13,18 +13,18 @@ import pytest
 from helpers_store import make_store, random_bytes
 from nodes import running, url
 
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net import reach
+from megalfs.engine.publish.ingest import publish
 from megalfs.errors import BusyError
-from megalfs.formats.ids import Oid
-from megalfs.git.lfs import whole
-from megalfs.git.lfs.client import LfsClient, UploadTarget
-from megalfs.git.lfs.delivery import Delivery
+from megalfs.git.lfs.client.client import LfsClient, UploadTarget
 from megalfs.git.lfs.objects import object_path
 from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.transfer import Action
-from megalfs.git.lfs.unsynced import Unsynced
+from megalfs.git.lfs.transfers import whole
+from megalfs.git.lfs.transfers.delivery import Delivery
+from megalfs.git.lfs.transfers.unsynced import Unsynced
 from megalfs.git.repos.shared import add_repository
-from megalfs.net import reach
-from megalfs.store.ingest import publish
 
 DATA = random_bytes(100_000)
 OID = Oid(sha256(DATA).digest())

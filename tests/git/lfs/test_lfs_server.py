@@ -18,6 +18,8 @@ import pytest
 from helpers_lfs import Person, ask, content, new_person, oid_of
 from processes import Running
 
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net import reach
 from megalfs.errors import (
     NotAuthorisedError,
     NotFoundError,
@@ -25,10 +27,8 @@ from megalfs.errors import (
     TemporaryError,
     UsageError,
 )
-from megalfs.formats.ids import Oid
-from megalfs.git.lfs.client import LfsClient
-from megalfs.git.lfs.locks import LockedError, Locks
-from megalfs.net import reach
+from megalfs.git.lfs.client.client import LfsClient
+from megalfs.git.lfs.server.locks import LockedError, Locks
 
 __all__ = ["new_person"]
 

@@ -18,13 +18,13 @@ from helpers_lfs import Person, content, new_person, oid_of
 from helpers_store import make_store
 
 from megalfs.config import Settings
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.publish.ingest import publish
 from megalfs.errors import ConfigError
-from megalfs.formats.hostport import HostPort
 from megalfs.git.lfs.lookup import RepositoryFile, find_sources
 from megalfs.git.lfs.server_url import as_reached, server_of
 from megalfs.git.lfs.setup import stub_path
-from megalfs.git.lfs.unsynced import Unsynced
-from megalfs.store.ingest import publish
+from megalfs.git.lfs.transfers.unsynced import Unsynced
 
 __all__ = ["new_person"]
 

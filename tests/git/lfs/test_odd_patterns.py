@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from megalfs.git.lfs.patterns import Filter
+from megalfs.git.lfs.worktree.patterns import Filter
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from unittest.mock import MagicMock
 import pytest
 
 from megalfs.git import lfs_agent_push
-from megalfs.git.lfs.git_index import refresh
 from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.setup import clone_settings, settle_clone, stub_path
+from megalfs.git.lfs.worktree.git_index import refresh
 from megalfs.git.lfs_agent_push import Push
 from megalfs.git.lfs_settings import LfsSettings
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.git.lfs.worktree import WorkTree
+from megalfs.git.lfs.worktree.worktree import WorkTree
 
 SERVER = "https://forge.example/a.git/info/lfs"
 

@@ -14,15 +14,15 @@ from unittest.mock import MagicMock
 import pytest
 from git.lfs.test_lfs_client import Reply, Request, Scripted, url, with_client
 
-from megalfs.formats.ids import Oid
-from megalfs.git.lfs.client import LfsClient
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net import reach
+from megalfs.git.lfs.client.client import LfsClient
+from megalfs.git.lfs.client.requests import Requests, directory_of
+from megalfs.git.lfs.client.short_gets import ShortGets
 from megalfs.git.lfs.git_user import GIT_USER, GitUser
-from megalfs.git.lfs.requests import Requests, directory_of
-from megalfs.git.lfs.short_gets import ShortGets
 from megalfs.git.lfs.transfer import Action
-from megalfs.git.lfs.whole import WholeDownloads
+from megalfs.git.lfs.transfers.whole import WholeDownloads
 from megalfs.git.lfs_settings import LfsSettings
-from megalfs.net import reach
 
 __all__ = ["url"]
 
@@ -32,7 +32,7 @@ FIRST, WRONG = list(BODIES)[:2]
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("megalfs.git.lfs.short_gets.CONNECT_S_MAX", 600.0)
+    monkeypatch.setattr("megalfs.git.lfs.client.short_gets.CONNECT_S_MAX", 600.0)
     monkeypatch.setattr("socketserver.TCPServer.request_queue_size", 64)
 
 

@@ -14,16 +14,16 @@ from pathlib import Path
 import pytest
 from helpers_p2p import AUTHOR
 
-from megalfs.core.repos.refs import object_format
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import IntegrityError, NotFoundError, UsageError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.repos import owner, push_log
 from megalfs.git.repos.bundles import apply_bundles, make_mirror
+from megalfs.git.repos.core.refs import object_format
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.shared import add_repository, not_copied, place_to_clone, refs_stamp, shared_refs
-from megalfs.store.blobs import Store
-from megalfs.store.repos import Repos
-from megalfs.store.root import Root
+from megalfs.git.repos.table import Repos
 
 
 def git(path: Path, script: str) -> str:

@@ -6,9 +6,9 @@ import asyncio
 import json
 from unittest.mock import MagicMock
 
-from megalfs.core.signing import SigningKey
-from megalfs.git.repos.service import RepoLayer
-from megalfs.store.known_nodes import KnownNode
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.git.helpers.service import RepoLayer
+from megalfs.git.repos.known_nodes import KnownNode
 
 
 def test_a_neighbour_with_a_slow_clock_is_not_stale() -> None:

@@ -13,13 +13,15 @@ from helpers_p2p import P2pNode
 from nodes import until
 from processes import ask
 
-from megalfs.core.repos.sync import Step
+from megalfs.engine.net.tasks import Tasks
 from megalfs.errors import NotFoundError
+from megalfs.git.board import note_sync
+from megalfs.git.board.bridges import relays
 from megalfs.git.gitcmd import run_git
-from megalfs.git.repos import note_sync, relays, sync
+from megalfs.git.repos import sync
+from megalfs.git.repos.core.sync import Step
 from megalfs.git.repos.repo_queue import RepoQueue
 from megalfs.git.repos.shared import DEFAULT_BRANCH, head_of
-from megalfs.net.tasks import Tasks
 
 
 @pytest.mark.parametrize(
@@ -63,7 +65,7 @@ def test_a_damaged_repository_hides_no_other(tmp_path):
 
 
 def test_queued_work_is_repeated_after_an_unexpected_error(monkeypatch):
-    monkeypatch.setattr("megalfs.core.repos.sync.RETRY_S_MIN", 0.01)
+    monkeypatch.setattr("megalfs.git.repos.core.sync.RETRY_S_MIN", 0.01)
     work = AsyncMock(side_effect=[RuntimeError("can't start new thread"), None, None])
 
     async def run():

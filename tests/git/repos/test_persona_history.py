@@ -9,17 +9,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import PolicyError, TemporaryError
 from megalfs.git.gitcmd import run_git
+from megalfs.git.helpers import gittorrent_helper, remote_helper
 from megalfs.git.personas import Persona, create_persona
-from megalfs.git.repos import gittorrent_helper, remote_helper
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.push_log import push_log
 from megalfs.git.repos.server import GitServing
 from megalfs.git.repos.shared import add_repository
-from megalfs.store.blobs import Store
-from megalfs.store.repos import Repos
-from megalfs.store.root import Root
+from megalfs.git.repos.table import Repos
 
 GHOST = "ghost <ghost@persona.invalid> 1700000000 +0000"
 BOB = "Bob <bob@example.org> 1700000000 +0000"

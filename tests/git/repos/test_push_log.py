@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.signing import SigningKey
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.store.root import Root
+from megalfs.git.repos.core.repoid import RepoId
 from megalfs.git.repos.push_log import PushRecord, push_log, read_pushes
-from megalfs.store.root import Root
 
 KEY = SigningKey(b"k" * 32).public
 ONE, TWO = (RepoId.of(name * 40, KEY) for name in "12")

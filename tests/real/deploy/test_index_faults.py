@@ -15,12 +15,12 @@ from helpers_store import make_store, random_bytes
 from processes import ask
 
 import megalfs as library
-from megalfs.store.blobs import Store
-from megalfs.store.holdings import holdings
-from megalfs.store.index import Index
-from megalfs.store.publishing import publish_path
-from megalfs.store.root import Root
-from megalfs.store.unpublishing import unpublish
+from megalfs.engine.publish.publishing import publish_path
+from megalfs.engine.publish.unpublishing import unpublish
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.holdings import holdings
+from megalfs.engine.store.index import Index
+from megalfs.engine.store.root import Root
 
 
 def make_files(directory: Path, count: int, size: int = 100, name: str = "{}.bin") -> list[Path]:

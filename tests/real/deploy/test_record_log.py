@@ -100,9 +100,9 @@ def test_after_a_downgrade_the_released_version_needs_no_log(old: Megalfs, new: 
 KILLED = """
     import os, signal, sys
     from pathlib import Path
-    from megalfs.store.blobs import Store
-    from megalfs.store.record_log import RecordLog
-    from megalfs.store.root import Root
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.record_log import RecordLog
+    from megalfs.engine.store.root import Root
     whole = RecordLog.read
     def read(log):
         yield from list(whole(log))[:1]
@@ -130,7 +130,12 @@ HOST = """
     from pathlib import Path
     base, name = Path(sys.argv[1]), sys.argv[2]
     sys.path[:0] = sys.argv[3:]
-    from megalfs.store import blobs, gc, publishing, root
+    if sys.argv[3:]:
+        from megalfs.store import blobs, gc, publishing, root
+    else:
+        from megalfs.engine.publish import publishing
+        from megalfs.engine.store import blobs, root
+        from megalfs.engine.writing import gc
     assert hasattr(blobs.Store, "adopt_small") != bool(sys.argv[3:])
     home = root.Root.open(base / "home", create=True, machine=name * 32, is_network=True, local_base=base / name)
     store = blobs.Store(home)

@@ -4,7 +4,7 @@ import shutil
 
 import helpers_lfs
 from helpers_lfs import content
-from real.node import test_keep_faults
+from real.keep import test_keep_faults
 
 disk, new_person = test_keep_faults.disk, helpers_lfs.new_person
 

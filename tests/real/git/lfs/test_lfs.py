@@ -33,19 +33,19 @@ from processes import wait_until
 from proxy import proxy
 
 from megalfs.config import Settings
-from megalfs.core.bulk import BULK_BYTES_MAX
-from megalfs.core.signing import SigningKey, sign_manifest
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
+from megalfs.engine.protocol.signing import SigningKey, sign_manifest
+from megalfs.engine.pull.blob.blob import Pull
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import NotFoundError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
-from megalfs.git.lfs.downloads import LATE_BYTES_MIN, WAIT_AGAIN_S, WAIT_PEERS_S, Downloads
 from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.setup import stub_path
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.node.node import PeerNode
-from megalfs.node.pull.blob import Pull
-from megalfs.store.blobs import Store
-from megalfs.store.root import Root
+from megalfs.git.lfs.transfers.downloads import LATE_BYTES_MIN, WAIT_AGAIN_S, WAIT_PEERS_S, Downloads
 
 __all__ = ["new_person"]
 
@@ -212,7 +212,7 @@ def test_a_run_waits_for_peers_once_for_all_unavailable_objects(
         await fetch(service.downloads, "one run", range(5, 6))
         await service.close()
 
-    monkeypatch.setattr("megalfs.git.lfs.downloads.Pull", FailingPull)
+    monkeypatch.setattr("megalfs.git.lfs.transfers.downloads.Pull", FailingPull)
     with Store(Root.open(tmp_path / "root", create=True)) as store:
         asyncio.run(fetch_all())
     assert waits == [WAIT_PEERS_S, *[WAIT_AGAIN_S] * 3, WAIT_PEERS_S, WAIT_PEERS_S]

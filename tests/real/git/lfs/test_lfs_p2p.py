@@ -17,15 +17,15 @@ from helpers_lfs import Person, content, new_person, objects_in, oid_of, require
 from helpers_p2p import FAST
 from processes import Running, wait_until
 
-from megalfs.core.node_key import NodeKey
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.dial import open_stream
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.root import Root
 from megalfs.git.lfs.copies import leaves_room
 from megalfs.git.lfs.pointers import is_shown
 from megalfs.git.lfs.remote import PUT, decode, encode
-from megalfs.net.p2p.dial import open_stream
-from megalfs.store.repos import Repos
-from megalfs.store.root import Root
+from megalfs.git.repos.table import Repos
 
 __all__ = ["new_person"]
 

@@ -14,10 +14,10 @@ from adversaries import flip
 from helpers_lfs import Person, content, new_person, objects_in, oid_of, requires_git_lfs, until_served
 from processes import wait_until
 
+from megalfs.engine.formats.pointer import Pointer
 from megalfs.errors import BusyError, StoreError
-from megalfs.formats.pointer import Pointer
-from megalfs.git.lfs.git_index import outlive, refresh, with_stats
-from megalfs.git.lfs.worktree import Filter
+from megalfs.git.lfs.worktree.git_index import outlive, refresh, with_stats
+from megalfs.git.lfs.worktree.worktree import Filter
 
 __all__ = ["new_person"]
 
@@ -207,8 +207,8 @@ def test_patterns(pattern: str, wanted: list[str], unwanted: list[str]) -> None:
 KILLED = """
 import os, sys
 from megalfs.cli.main import main
-from megalfs.git.lfs.worktree import WorkTreePull
-from megalfs.store.blobs import Store
+from megalfs.git.lfs.worktree.worktree import WorkTreePull
+from megalfs.engine.store.blobs import Store
 {} = lambda *_, **__: os._exit(137)
 main(sys.argv[1:], os.environ)
 """
@@ -256,7 +256,7 @@ FULL_ROOT = """
 import os, sys
 from megalfs.cli.main import main
 from megalfs.errors import SpaceError
-from megalfs.store.record_log import RecordLog
+from megalfs.engine.store.record_log import RecordLog
 append, failures = RecordLog.append, iter(range({}))
 def fail(*arguments):
     for _ in failures:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from helpers_lfs import Person, content, new_person, oid_of, requires_git_lfs
 
-from megalfs.formats.pointer import Pointer, pointer_damage
+from megalfs.engine.formats.pointer import Pointer, pointer_damage
 
 __all__ = ["new_person"]
 

@@ -10,9 +10,15 @@ from random import Random
 from processes import REPOSITORY
 from real.parts import ETHEREUM_TOOLS, need
 
-from megalfs.core.ethereum import EthereumTransaction, address_of, decode_string, encode_call, keccak256
-from megalfs.core.repos.snapshots import encode_object
-from megalfs.formats import rlp
+from megalfs.git.mango.core import rlp
+from megalfs.git.mango.core.ethereum import (
+    EthereumTransaction,
+    address_of,
+    decode_string,
+    encode_call,
+    keccak256,
+)
+from megalfs.git.mango.core.snapshots import encode_object
 
 ORACLE = """
 import sys, rlp, eth_abi

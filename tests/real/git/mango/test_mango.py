@@ -17,10 +17,10 @@ from real.internet import start_socks
 from real.isolated import inside, isolated, new_user, request, rpc, type_page, wait_for_port
 from real.parts import ANVIL, KUBO, need
 
-from megalfs.core.ethereum import AbiValue, decode_string, encode_call
 from megalfs.errors import TemporaryError
-from megalfs.formats import rlp
-from megalfs.net.ethereum_rpc import EthereumNode
+from megalfs.git.mango.core import rlp
+from megalfs.git.mango.core.ethereum import AbiValue, decode_string, encode_call
+from megalfs.git.mango.ethereum_rpc import EthereumNode
 
 __all__ = ["isolated", "new_user"]
 

@@ -8,8 +8,8 @@ from machines import Lan, Machine, lan
 from processes import wait_until
 from warm import PATIENT
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.relaying import server_name
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.relaying import server_name
 
 __all__ = ["lan"]
 

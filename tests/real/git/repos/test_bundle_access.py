@@ -11,22 +11,22 @@ from helpers_fake_peer import make_peer, signed_repo, victim
 from helpers_p2p import P2pNode
 from processes import ask, wait_until
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos import drafts
-from megalfs.core.repos.announcements import announce_state
-from megalfs.core.repos.board import fold
-from megalfs.core.repos.bundle_protocol import BundleReceiver, decode, encode
-from megalfs.core.repos.repo_state import BundleRef
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.versions import PatchVersion
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.dial import open_stream
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError, TemporaryError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
-from megalfs.git.repos.patch_refs import patch_refs, take_patch
-from megalfs.net.p2p.dial import open_stream
-from megalfs.store.note_authors import load_note_author
-from megalfs.store.repos import Repo, Repos
-from megalfs.store.root import Root
+from megalfs.git.board.core import drafts
+from megalfs.git.board.core.board import fold
+from megalfs.git.board.core.versions import PatchVersion
+from megalfs.git.board.note_authors import load_note_author
+from megalfs.git.board.patch_refs import patch_refs, take_patch
+from megalfs.git.repos.core.announcements import announce_state
+from megalfs.git.repos.core.bundle_protocol import BundleReceiver, decode, encode
+from megalfs.git.repos.core.repo_state import BundleRef
+from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.table import Repo, Repos
 
 __all__ = ["make_peer", "victim"]
 

@@ -13,31 +13,31 @@ import pytest
 from helpers_p2p import P2pNode
 from processes import ask, wait_until
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.drafts import Draft
-from megalfs.core.repos.note_exchange import DIGEST_BYTES, GROUPS, Differing, GroupDigests, Trade
-from megalfs.core.repos.notes import MAIL, Note
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.versions import PatchVersion
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.peer.dial import open_stream
+from megalfs.engine.net.peer.stream import ACCESS_CHECK_S
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError, NotFoundError
-from megalfs.formats.hostport import HostPort
-from megalfs.git.repos import note_sync
+from megalfs.git.board import note_sync
+from megalfs.git.board.core.drafts import Draft
+from megalfs.git.board.core.note_exchange import DIGEST_BYTES, GROUPS, Differing, GroupDigests, Trade
+from megalfs.git.board.core.notes import MAIL, Note
+from megalfs.git.board.core.versions import PatchVersion
+from megalfs.git.board.mails import bundle_mails
+from megalfs.git.board.note_authors import load_note_author
+from megalfs.git.board.note_sync import NoteSync
+from megalfs.git.board.patch_refs import patch_refs, take_patch
+from megalfs.git.repos import gossip
 from megalfs.git.repos.bundle_sources import BundleSources
-from megalfs.git.repos.mails import bundle_mails
-from megalfs.git.repos.note_sync import NoteSync
+from megalfs.git.repos.core.repoid import RepoId
 from megalfs.git.repos.owner import publish_repository
-from megalfs.git.repos.patch_refs import patch_refs, take_patch
+from megalfs.git.repos.state_table import STATES_KEPT
 from megalfs.git.repos.states import StateIntake
 from megalfs.git.repos.sync import RepoSync
+from megalfs.git.repos.table import Repo, Repos
 from megalfs.git.repos.transfer import read_states
-from megalfs.net.p2p.dial import open_stream
-from megalfs.net.p2p.stream import ACCESS_CHECK_S
-from megalfs.node import gossip
-from megalfs.store.blobs import Store
-from megalfs.store.note_authors import load_note_author
-from megalfs.store.repos import Repo, Repos
-from megalfs.store.root import Root
-from megalfs.store.states import STATES_KEPT
 
 
 @pytest.fixture
@@ -242,7 +242,7 @@ def test_a_copy_that_cannot_store_the_private_state_yet_holds_its_notes_back(
         with suppress(MegalfsError):
             seen.append(await all_notes(stream))
 
-    monkeypatch.setattr("megalfs.net.p2p.stream.ACCESS_CHECK_S", 600)
+    monkeypatch.setattr("megalfs.engine.net.peer.stream.ACCESS_CHECK_S", 600)
     monkeypatch.setattr(Repos, "learn", after_a_look)
     monkeypatch.setattr(note_sync, "CALL_BACK_S_MAX", 60)
     monkeypatch.setattr(RepoSync, "start", with_a_download)

@@ -11,8 +11,8 @@ from helpers_p2p import P2pNode
 from processes import READY_S_MAX, wait_until
 
 from megalfs.errors import TemporaryError
+from megalfs.git.helpers.helper_socket import LocalApi
 from megalfs.git.repos import sync
-from megalfs.git.repos.helper_socket import LocalApi
 from megalfs.git.repos.transfer import BundleTransfer
 
 

@@ -11,15 +11,15 @@ from helpers_p2p import P2pNode
 from msgspec.structs import replace
 from processes import wait_until
 
-from megalfs.core.node_key import NodeKey
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import NotFoundError, StoreError
 from megalfs.git.repos import shared
 from megalfs.git.repos.bundles import apply_bundles, make_mirror
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.shared import add_repository, check_present, has_updates, shared_refs
-from megalfs.store.blobs import Store
-from megalfs.store.repos import Repos
-from megalfs.store.root import Root
+from megalfs.git.repos.table import Repos
 
 TRUNK = "refs/heads/trunk"
 TORN = pytest.mark.parametrize("torn", [b"", bytes(41)], ids=["empty", "zeros"])

@@ -13,13 +13,13 @@ from helpers_fake_peer import FakePeer, make_peer, signed_repo, victim
 from helpers_p2p import P2pNode
 from processes import wait_until
 
-from megalfs.core.repos import gossip
-from megalfs.core.repos.announcements import NodeBody, announce, announce_state, parse_announcement
-from megalfs.core.repos.bundle_protocol import CHUNK_BYTES
-from megalfs.core.repos.gossip_frames import Announce, DigestFrame
-from megalfs.core.repos.repo_state import SignedState
-from megalfs.core.signing import SigningKey
-from megalfs.formats.hostport import HostPort
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.git.repos.core import gossip
+from megalfs.git.repos.core.announcements import NodeBody, announce, announce_state, parse_announcement
+from megalfs.git.repos.core.bundle_protocol import CHUNK_BYTES
+from megalfs.git.repos.core.gossip_frames import Announce, DigestFrame
+from megalfs.git.repos.core.repo_state import SignedState
 
 __all__ = ["make_peer", "victim"]
 

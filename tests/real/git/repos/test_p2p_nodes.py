@@ -15,12 +15,12 @@ import pytest
 from helpers_p2p import P2pNode
 from processes import wait_until
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.bundle_protocol import BundleReceiver, decode, encode
-from megalfs.core.signing import SigningKey
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
-from megalfs.net.p2p.dial import open_stream
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.dial import open_stream
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.git.repos.core.bundle_protocol import BundleReceiver, decode, encode
 
 New = Callable[..., P2pNode]
 

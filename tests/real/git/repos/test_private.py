@@ -16,20 +16,20 @@ from helpers_p2p import P2pNode
 from processes import ask
 
 from megalfs.config import Settings
-from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.repoid import RepoId
-from megalfs.core.signing import SigningKey
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.dial import open_stream
+from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.publish.ingest import publish
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import NotFoundError
-from megalfs.formats.hostport import HostPort
-from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Objects
 from megalfs.git.lfs.shared_objects import SharedLfs
-from megalfs.net.p2p.dial import open_stream
-from megalfs.node.node import PeerNode
-from megalfs.store.blobs import Store
-from megalfs.store.ingest import publish
-from megalfs.store.repos import Repos
-from megalfs.store.root import Root
+from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.table import Repos
 
 New = Callable[..., P2pNode]
 

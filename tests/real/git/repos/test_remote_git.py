@@ -19,10 +19,10 @@ from pathlib import Path
 import pytest
 from helpers_p2p import P2pNode, TlsPeer
 
-from megalfs.core.node_key import NodeKey
-from megalfs.core.signing import SigningKey
-from megalfs.formats import base58
-from megalfs.formats.hostport import HostPort
+from megalfs.engine.formats import base58
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.signing import SigningKey
 from megalfs.git.repos import server
 
 

@@ -19,7 +19,7 @@ from random import Random
 import pytest
 from helpers_p2p import P2pNode
 
-from megalfs.core.repos.refs import ObjectFormat, object_name
+from megalfs.git.repos.core.refs import ObjectFormat, object_name
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,1 @@
+"""The engine: chunks, publishing, the swarm and pulls. It imports no integration."""

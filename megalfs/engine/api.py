@@ -1,0 +1,372 @@
+"""The library's entry points: run a pull, run a node. The command line and all other front ends use them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.lan import no_neighbours
+from megalfs.engine.net.tasks import Tasks, wait_at_most
+from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.node.node import HttpServer, PeerNode, ServiceFactory
+from megalfs.engine.node.twins import find_twin, watch_twins
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.protocol.tally import Snapshot
+from megalfs.engine.publish.publishing import PublishedLink, publish_link
+from megalfs.engine.pull.command import PullSet
+from megalfs.engine.pull.name_lookup import Names
+from megalfs.engine.pull.request import PullOptions, PullSummary
+from megalfs.engine.swarm.peers import OverdueError
+from megalfs.errors import CancelledByUserError, MegalfsError, NotFoundError
+from megalfs.hub.cache.found import FoundModels
+from megalfs.hub.cache.search import Places
+from megalfs.hub.core.values import is_shard, may_lack_data
+from megalfs.hub.others import Others, found_models
+from megalfs.hub.pull.target import HF_SCHEME, HfTarget
+from megalfs.hub.pull.weights import HfWeights
+
+if TYPE_CHECKING:
+    from megalfs.config import Settings
+    from megalfs.engine.store.blobs import Store
+
+T = TypeVar("T")
+log = logging.getLogger(__name__)
+
+PROGRESS_INTERVAL_S = 0.1
+REPORT_SHARE_MAX = 0.1  # share of the event loop's time; adding up 10,000 files takes 30 ms
+# Ports on which a pull serves peers. A node may hold the first. If all are taken, any free port is used.
+PULL_PORTS = range(7427, 7448)
+
+
+class NodeInfo(Struct, frozen=True):
+    """A node that is ready."""
+
+    key: NodeKey
+    host: str
+    port: int
+    link_port: int
+    blobs: tuple[PublishedLink, ...]
+
+
+async def http_server(node: PeerNode) -> HttpServer:
+    """Creates the HTTP server. A thread imports aiohttp, so the event loop keeps running."""
+
+    def load() -> Callable[[PeerNode], HttpServer]:
+        from megalfs.engine.node.http.server import AioHttpServer
+
+        return AioHttpServer
+
+    return (await asyncio.to_thread(load))(node)
+
+
+def _warn_if_overdue(place: HostPort | str, error: MegalfsError | None) -> None:
+    if isinstance(error, OverdueError):
+        log.warning("%s has not answered in time; a newer version there may be missed", place)
+
+
+async def run_pull(
+    targets: Sequence[str],
+    options: PullOptions,
+    *,
+    store: Store,
+    settings: Settings,
+    cwd: Path,
+    on_progress: Callable[[Snapshot], None],
+    stop: asyncio.Event,
+    on_done: Callable[[PullSummary], None] | None = None,
+) -> PullSummary:
+    """Pulls every target, sharing what is verified meanwhile; ends early when `stop` is set.
+
+    Args:
+        on_done: called with the summary once every file is whole, before `linger_s` begins.
+
+    Raises:
+        MegalfsError: with `rejected` where sources sent wrong bytes.
+    """
+    loop = asyncio.get_running_loop()
+    started = loop.time()
+    node = PeerNode(store, settings, _key(store, create=False), proxies=options.proxies)
+    node.found = _found(store, options, settings)
+    sources = options.sources | settings.sources
+    is_on_its_own = not (sources.peers or sources.trackers or options.located)
+    uses_lan = is_on_its_own and settings.discover
+    pulls = PullSet(node, options, cwd, uses_lan=uses_lan)
+    names = Names(
+        node.hub,
+        node.record_questions,
+        sources,
+        chosen=options.sources.keys,
+        neighbours=node.neighbours.heard if uses_lan else no_neighbours,
+        asked=(lambda *_: None) if uses_lan else _warn_if_overdue,  # a LAN may have many firewalls
+    )
+    reporter = asyncio.create_task(_report(pulls, on_progress))
+    pull_file: Path | None = None
+    try:
+        if settings.share:
+            await _share(node, options)
+            if not store.root.is_read_only:
+                listening = str(HostPort(node.host, node.port))
+                pull_file = store.root.write_pull(listen=listening, http_port=node.port)
+        if uses_lan:
+            listen = options.listen or settings.listen
+            host = listen.host if listen is not None else ""
+            reads_origin = sources.origins or any(target.startswith(HF_SCHEME) for target in targets)
+            if settings.share and reads_origin:  # others may be about to read the same origin
+                node.neighbours.announce(host, node.port)
+            await node.neighbours.browse(host)
+        await unless_stopped(stop, pulls.run(targets, names))
+        on_progress(pulls.snapshot())
+        summary = pulls.summary(loop.time() - started)
+        if on_done is not None:
+            on_done(summary)
+        if settings.share:
+            await _wait_until_shared(node, stop, within_s=summary.seconds)
+        if options.linger_s > 0 and settings.share:
+            node.look_after_files()
+            await wait_at_most(options.linger_s, stop)
+        return summary
+    except MegalfsError as error:
+        error.rejected, error.bytes_kept = pulls.tally().rejected, pulls.bytes_kept
+        raise
+    finally:
+        if pull_file is not None:
+            pull_file.unlink(missing_ok=True)
+        reporter.cancel()
+        await asyncio.gather(reporter, return_exceptions=True)
+        await node.close()
+
+
+async def open_weights(
+    target: HfTarget, options: PullOptions, *, store: Store, settings: Settings
+) -> HfWeights:
+    """Finds the sources of a Hub model's weights. The result can read any part of them.
+
+    Raises:
+        MegalfsError: the Hub refuses or is unavailable, or the model has no safetensors files.
+    """
+    from megalfs.hub.core.model_files import WEIGHTS, named, other_parts
+    from megalfs.hub.pull.lookup import HfLookup  # other pulls start faster without it
+
+    assert options.hf is not None
+    node = PeerNode(store, settings, _key(store, create=False), proxies=options.proxies)
+    try:
+        if settings.discover and (settings.trusted_keys or not node.cluster.is_alone):
+            await node.neighbours.browse("")
+        lookup = HfLookup.of(node, options.hf, Others(node, found_models(node, options.hf.cache)))
+        found = await in_daemon_thread(lookup.files, target)
+        repo = found.target.repo
+        weights = await in_daemon_thread(
+            HfWeights.open, node, options, lookup, repo, found.commit, found.files
+        )
+        others = other_parts(found.files, shards := [shard.file for shard in weights.shards])
+        if not found.target.pattern and all(is_shard(each.path) for each in shards) and may_lack_data(shards):
+            for shard in weights.shards:
+                shard.ranges.close()
+            raise NotFoundError(f"the caches list only these shards of {repo.path}: {named(shards)}")
+        if others := [file for file in others if file.path.endswith(WEIGHTS)]:
+            log.warning("the tensors of %s are left out; open one file to read them", named(others))
+        return weights
+    finally:
+        await node.close()
+
+
+def _found(store: Store, options: PullOptions, settings: Settings) -> FoundModels | None:
+    """Models that this user has already."""
+    if options.hf is None:
+        return None
+    return FoundModels(store, Places.of(options.hf.cache, settings.hub_caches))
+
+
+async def _ends_before(stop: asyncio.Event, work: asyncio.Task[Any]) -> bool:
+    """Waits for the work and propagates its exception. Cancels the work if `stop` is set first."""
+    stopping = asyncio.create_task(stop.wait())
+    await asyncio.wait({work, stopping}, return_when=asyncio.FIRST_COMPLETED)
+    stopping.cancel()
+    # A thread of the work may see `stop` before this task does.
+    if work.done() and not (stop.is_set() and isinstance(work.exception(), CancelledByUserError)):
+        work.result()
+        return True
+    work.cancel()
+    await asyncio.gather(work, return_exceptions=True)
+    return False
+
+
+async def unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
+    """The result of the work. Raises CancelledByUserError if `stop` is set first."""
+    task = asyncio.create_task(work)
+    if not await _ends_before(stop, task):
+        raise CancelledByUserError("stopped", exit_code=143)
+    return task.result()
+
+
+async def _wait_until_shared(node: PeerNode, stop: asyncio.Event, *, within_s: float) -> None:
+    """Waits until peers have the pieces that this node read from an origin for the swarm.
+
+    The wait lasts at most as long as the pull took.
+    """
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(within_s):
+            while node.swarms.is_only_holder and not stop.is_set():  # noqa: ASYNC110 - no event exists
+                await asyncio.sleep(PROGRESS_INTERVAL_S)
+
+
+async def _share(node: PeerNode, options: PullOptions) -> None:
+    if options.listen is not None:
+        await node.start(options.listen, http=http_server, answers_at_once=False)
+    else:
+        # The configured port belongs to a seeder, which may run alongside this pull.
+        host = node.settings.listen.host if node.settings.listen is not None else "0.0.0.0"  # noqa: S104 - so peers reach us
+        await node.start(HostPort(host, 0), http=http_server, ports=PULL_PORTS, answers_at_once=False)
+    node.is_ready = True
+
+
+async def _report(pulls: PullSet, on_progress: Callable[[Snapshot], None]) -> None:
+    """Reports less often while reports are slow. A single slow one may only have waited for a core."""
+    loop, took_s = asyncio.get_running_loop(), 0.0
+    while True:
+        started = loop.time()
+        on_progress(pulls.snapshot())
+        before_s, took_s = took_s, loop.time() - started
+        await asyncio.sleep(max(PROGRESS_INTERVAL_S, min(before_s, took_s) / REPORT_SHARE_MAX))
+
+
+async def run_node(
+    *,
+    store: Store,
+    settings: Settings,
+    paths: Sequence[Path],
+    listen: HostPort,
+    on_ready: Callable[[NodeInfo], None],
+    stop: asyncio.Event,
+    tracker_only: bool = False,
+    services: Sequence[ServiceFactory] = (),
+    ports: range | None = None,
+    opened: socket.socket | None = None,
+    progress: Callable[[int], None] | None = None,
+    name: str | None = None,
+    exclude: Sequence[str] = (),
+    on_start: Callable[[PeerNode], None] = lambda _: None,
+) -> None:
+    """Publishes `paths` and serves all published blobs until `stop` is set, then drains.
+
+    Args:
+        progress, name, exclude: for `paths`, as in `publish_link`.
+        ports: replaces the port of `listen`. The first free one is used, or any port if all are taken.
+        opened: a listening socket to use instead of `listen`.
+        on_start: called with the node as soon as it listens.
+
+    Raises:
+        BusyError: the port is taken, or another node runs on this root.
+    """
+    key = _key(store, create=True)
+    if store.root.has_moved and not tracker_only:
+        key = await _key_after_move(store, settings, key)
+    node = PeerNode(store, settings, key, services=services, is_tracker=tracker_only)
+    beside, record = Tasks(), None
+    await node.start(listen, http=http_server, ports=ports, opened=opened)
+    try:
+        on_start(node)
+        if not tracker_only:
+            _write_node(node)
+            node.follow_allow_keys()
+            node.reached.listeners.append(partial(_write_node, node))
+        elif not store.root.is_read_only:
+            record = store.root.write_tracker(listen=str(HostPort(node.host, node.port)), http_port=node.port)
+        if settings.discover and not tracker_only:
+            node.neighbours.announce(listen.host, node.port)
+        publishing = asyncio.create_task(_publish_all(node, paths, stop, progress, name, exclude))
+        if await _ends_before(stop, publishing):
+            node.is_ready = True
+            node.look_after_files()
+            if not tracker_only:
+                beside.keep_running(watch_twins, node)
+            node.announcer.wake()
+            published = tuple(publishing.result())
+            on_ready(NodeInfo(key.public, node.host, node.port, node.link_port, published))
+            await stop.wait()
+    finally:
+        await beside.close()
+        await node.close()
+        store.root.clear_node(str(HostPort(node.host, node.port)))
+        if record is not None:
+            record.unlink(missing_ok=True)
+
+
+async def _key_after_move(store: Store, settings: Settings, key: SigningKey) -> SigningKey:
+    """Returns the key for a root that moved here. Renews it if the previous machine still uses it."""
+    node = PeerNode(store, settings, key)
+    try:
+        twin = await find_twin(node)
+    finally:
+        await node.close()
+    if twin is None:
+        store.root.keep_key()
+        return key
+    new = store.root.renew_key()
+    log.warning(
+        "%s has the key of this root, so this machine has a new one, %s: machines that trusted the old key for"
+        " files published here need the new key in trusted_keys",
+        twin,
+        new.public,
+    )
+    return new
+
+
+def _write_node(node: PeerNode) -> None:
+    """Tells other processes of this root where the node is."""
+    node.store.root.write_node(
+        listen=str(HostPort(node.host, node.port)),
+        http_port=node.port,
+        quic_port=node.link_port,
+        reached=tuple(map(str, node.reached.addresses)),
+    )
+
+
+async def _publish_all(
+    node: PeerNode,
+    paths: Sequence[Path],
+    stop: asyncio.Event,
+    progress: Callable[[int], None] | None,
+    name: str | None,
+    exclude: Sequence[str],
+) -> list[PublishedLink]:
+    def go_on(size: int) -> None:
+        # A thread cannot be cancelled, and the process waits for it at exit. A large file could take hours.
+        if stop.is_set():
+            raise CancelledByUserError("stopped", exit_code=143)
+        if progress is not None:
+            progress(size)
+
+    publish = partial(
+        publish_link, node.store, name=name, exclude=exclude, progress=go_on, at=lambda _: go_on(0)
+    )
+    published = [await asyncio.to_thread(publish, path) for path in paths]
+    if published:
+        await node.reached.settle()
+        if (place := node.reached.is_missed_by) is not None:
+            log.warning(
+                "%s cannot reach this machine, so files are served only to this network; set relay = true there"
+                " to serve other networks too",
+                place,
+            )
+    peers = node.own_addresses()
+    return [replace(each, link=replace(each.link, peers=peers)) for each in published]
+
+
+def _key(store: Store, *, create: bool) -> SigningKey:
+    """Returns the root's key. If the root has none, a pull uses a temporary key for this process."""
+    import secrets
+
+    key = store.root.load_or_create_key() if create else store.root.load_key()
+    return key or SigningKey(secrets.token_bytes(32))

@@ -1,0 +1,1 @@
+"""Adapters to the network: sockets, threads, limits, and neighbours on the LAN."""

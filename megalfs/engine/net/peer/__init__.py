@@ -1,0 +1,1 @@
+"""Connections between nodes by key: TLS, QUIC, sessions and lanes."""

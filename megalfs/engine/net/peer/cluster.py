@@ -1,0 +1,89 @@
+"""Cluster membership. A node is ours if it knows the secret: 32 random bytes in a file on each machine.
+
+    proof = derive(secret, "cluster", sender's key, receiver's key)
+
+TLS has authenticated both keys, so a third party cannot reuse a proof, and the receiver cannot reflect it. Untrusted
+peers get a proof too, and could test passwords against it. The secret must therefore be random. A node without a secret
+sends random bytes, which are indistinguishable from a proof.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+
+from megalfs.engine.formats.text import decode_text
+from megalfs.engine.net.peer.sealed import SECRET_BYTES, derive
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.errors import ConfigError, NotAuthorisedError
+
+_SECRET = re.compile(r"[0-9a-fA-F]{64}\Z")
+
+
+class Cluster:
+    """Makes this node's proofs, and records the peers that sent a valid proof. Thread-safe."""
+
+    def __init__(
+        self, own: NodeKey, known: Sequence[bytes] = (), *, trusted: frozenset[NodeKey] = frozenset()
+    ) -> None:
+        """
+        Args:
+            known: the secrets. We prove the first and accept all, so a secret can be rotated without downtime.
+            trusted: further keys that `relies_on` accepts.
+        """
+        self._own = own
+        self._secrets = tuple(known)
+        self.trusted = trusted
+        self._ours = {own}
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this node has no secret, so that no peer can be ours."""
+        return not self._secrets
+
+    def proof(self, peer: NodeKey) -> bytes:
+        """The proof that we know the secret. It is valid only for `peer`."""
+        if not self._secrets:
+            return secrets.token_bytes(SECRET_BYTES)
+        return derive(self._secrets[0], b"cluster", self._own.raw, peer.raw)
+
+    def hear(self, peer: NodeKey, proof: bytes) -> None:
+        """Records a peer as ours if its proof is valid. Ignores an invalid proof."""
+        proofs = [derive(secret, b"cluster", peer.raw, self._own.raw) for secret in self._secrets]
+        if any(hmac.compare_digest(each, proof) for each in proofs):
+            self._ours.add(peer)
+
+    def has(self, key: NodeKey | None) -> bool:
+        """Whether an authenticated key is ours."""
+        return key in self._ours
+
+    def relies_on(self, key: NodeKey) -> bool:
+        """Whether a peer may read an origin on our behalf. A node without a cluster trusts every peer to do so."""
+        return self.is_alone or key in self._ours or key in self.trusted
+
+
+def read_secrets(path: str) -> tuple[bytes, ...]:
+    """Reads secrets from a file with 64 hex digits a line. An empty `path` gives no secrets.
+
+    Raises:
+        NotAuthorisedError: this user may not read the file.
+        ConfigError: the file is unreadable or malformed.
+    """
+    if not path:
+        return ()
+    try:
+        lines = decode_text(Path(path).read_bytes()).split()
+    except PermissionError as error:
+        raise NotAuthorisedError(f"cluster_secret: {path!r} is not readable by this user") from error
+    except (OSError, UnicodeDecodeError) as error:
+        reason = getattr(error, "strerror", None) or "it is not text"
+        raise ConfigError(f"cluster_secret: cannot read {path!r}: {reason}") from error
+    if not lines or not all(_SECRET.match(line) for line in lines):
+        raise ConfigError(
+            f"cluster_secret: {path!r} does not have 64 hex digits a line",
+            hint="megalfs auth new-cluster FILE writes a valid secret; a password could be guessed",
+        )
+    return tuple(map(bytes.fromhex, lines))

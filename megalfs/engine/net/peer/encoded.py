@@ -1,0 +1,206 @@
+"""Lanes that compress model weights to two thirds of their size.
+
+Only the link carries encoded bytes. Hashing, storing and forwarding use the file's bytes, so the rest of a transfer is
+unaffected. A node says in its hello whether it can decode. A sealed lane to such a node carries only blocks:
+
+    size (4 bytes), payload length (4 bytes), payload: raw if its length equals `size`, else encoded
+
+If both ends have another version of the blob (a base), the highest bit of `size` is set. The base's oid and an offset
+in it (8 bytes) then precede the payload. The payload is the difference to `size` bytes at that offset. A damaged base
+at either end shows only when the result is verified. So the sender is not blamed for wrong bytes while `is_difference`
+is set.
+
+A sender encodes if the link is the bottleneck. On a fast link a CPU core at either end may be the bottleneck, so the
+sender tries both modes.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+import megalfs_ext
+from megalfs.buffers import read_buffer
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.lanes import Lane
+from megalfs.engine.net.peer.sealed import BLOCK_BYTES_MAX
+from megalfs.engine.net.peer.sinks import BaseReader
+from megalfs.errors import RemoteProtocolError
+
+_HEAD = struct.Struct(">II")
+_BASE = struct.Struct(">32sQ")
+_HAS_BASE = 1 << 31
+_ROOM = _HEAD.size + _BASE.size  # for both headers, before the payload
+# A multiple of the encoding's block size, and the size of a part. With its header it fits a sealed block.
+FILE_BYTES_MAX = 192 << 10
+assert _ROOM + FILE_BYTES_MAX <= BLOCK_BYTES_MAX
+SAVED_SHARE_MIN = 1 / 32  # a smaller saving is not worth the receiver's time
+
+TRIAL_BYTES = 32 << 20
+ALWAYS_BYTES_S = 2.5e9 / 8
+TRIALS_OF_BETTER = 15  # periods in the faster mode before the other is tried again
+# One core computes differences at 0.5 GB/s, while 1 Gbit/s delivers 0.19 GB/s without them. So trials can be rare.
+DIFFERENCES_OF_BETTER = 63
+DIFFERENCES_FIRST = 8
+
+
+def can_decode() -> bool:
+    """Whether this machine decodes faster than a link delivers. The Python fallback does not."""
+    return megalfs_ext.kernels("weights").default != "reference"
+
+
+class Trials:
+    """Chooses between two modes of sending, by the lane's measured speed in each."""
+
+    def __init__(
+        self, *, always_bytes_s: float = ALWAYS_BYTES_S, of_better: int = TRIALS_OF_BETTER, first: int = 1
+    ) -> None:
+        """
+        Args:
+            always_bytes_s: up to this speed of the link, the first mode is used without a trial.
+            of_better: how many periods of TRIAL_BYTES use the faster mode before the other is tried again.
+            first: how many periods pass before the second mode is first tried.
+        """
+        self.is_on = True
+        self._always_bytes_s = always_bytes_s
+        self._period = of_better + 1
+        self._count = -first
+        self._bytes_s: dict[bool, float] = {}
+        self._size = self._sent = 0
+        self._seconds = 0.0
+
+    def took(self, seconds: float, *, size: int, sent: int) -> None:
+        """Records the time in which `size` bytes of a file were sent as `sent` bytes."""
+        self._size += size
+        self._sent += sent
+        self._seconds += seconds
+        if self._size < TRIAL_BYTES:
+            return
+        self._bytes_s[self.is_on] = self._size / max(self._seconds, 1e-9)
+        if self._sent <= self._always_bytes_s * self._seconds:
+            self.is_on = True
+            self._bytes_s.clear()
+        else:
+            self._count += 1
+            is_due = self._count % self._period == 0
+            is_better = len(self._bytes_s) < 2 or self._bytes_s[True] >= self._bytes_s[False]
+            self.is_on = not self.is_on if is_due else is_better
+        self._size = self._sent = 0
+        self._seconds = 0.0
+
+
+class EncodedLane(Lane):
+    """A lane to or from a node that decodes. It wraps a sealed lane."""
+
+    def __init__(self, lane: Lane, *, encodes: bool) -> None:
+        super().__init__(lane.sock)
+        self._lane = lane
+        self._encodes = encodes
+        self._trials = Trials()
+        self._differences = Trials(always_bytes_s=0, of_better=DIFFERENCES_OF_BETTER, first=DIFFERENCES_FIRST)
+        self._last_at = 0.0
+        self._head = memoryview(bytearray(_ROOM))
+        self._file = read_buffer(BLOCK_BYTES_MAX)
+        self._older = read_buffer(BLOCK_BYTES_MAX)
+        self._encoded = read_buffer(_ROOM + megalfs_ext.encoded_size_max(BLOCK_BYTES_MAX))
+        self._left = self._file[:0]  # the unread rest of the last block
+        self._is_left_difference = False
+
+    def open(self) -> None:
+        self._lane.open()
+
+    def fill(self, view: memoryview, progressed: Callable[[int], None] | None = None) -> None:
+        self.is_difference = False
+        while view:
+            if not self._left:
+                size, sent, base = self._read_head(progressed)
+                if size <= len(view):
+                    self._read(view[:size], sent, base, progressed)
+                    view = view[size:]
+                    self.is_difference |= base is not None
+                    continue
+                self._left, self._is_left_difference = self._file[:size], base is not None
+                self._read(self._left, sent, base, progressed)
+            count = min(len(view), len(self._left))
+            view[:count] = self._left[:count]
+            view, self._left = view[count:], self._left[count:]
+            self.is_difference |= self._is_left_difference
+
+    def _read_head(self, progressed: Callable[[int], None] | None) -> tuple[int, int, tuple[Oid, int] | None]:
+        """Reads a block's header: decoded size, payload length, and base if any."""
+        size, sent = _HEAD.unpack(self._lane.read(self._head[: _HEAD.size], progressed))
+        has_base, size = size >= _HAS_BASE, size & (_HAS_BASE - 1)
+        if not 0 < sent <= size <= BLOCK_BYTES_MAX:
+            raise RemoteProtocolError(f"an invalid block on a lane: {size} bytes encoded in {sent}")
+        if not has_base:
+            return size, sent, None
+        oid, offset = _BASE.unpack(self._lane.read(self._head[: _BASE.size], progressed))
+        return size, sent, (Oid(oid), offset)
+
+    def _read(
+        self,
+        block: memoryview,
+        sent: int,
+        base: tuple[Oid, int] | None,
+        progressed: Callable[[int], None] | None,
+    ) -> None:
+        if sent == len(block) and base is None:
+            self._lane.fill(block, progressed)
+            return
+        encoded = self._lane.read(self._encoded[:sent], progressed)
+        self.bytes_saved += len(block) - sent - (_BASE.size if base is not None else 0)
+        if base is None:
+            try:
+                megalfs_ext.decode_weights(encoded, block)
+            except ValueError as error:
+                raise RemoteProtocolError(f"{error} on a lane") from error
+        elif self.bases is not None and self.bases.read(*base, self._older[: len(block)]):
+            with suppress(ValueError):  # the block then holds garbage, which fails verification
+                megalfs_ext.decode_weights(encoded, block, base=self._older[: len(block)])
+
+    def send(self, octets: bytes | memoryview, *, is_last: bool = False) -> None:
+        self._last_at = time.monotonic()
+        self._lane.send(_HEAD.pack(len(octets), len(octets)) + octets, is_last=is_last)
+
+    def send_file(self, fd: int, offset: int, size: int, bases: BaseReader | None = None) -> int:
+        count, base = min(size, FILE_BYTES_MAX), None
+        has_bases = bases is not None and self._encodes
+        if bases is not None and self._encodes and self._differences.is_on:
+            count, base = bases.find(offset, count)
+            if base is not None and not bases.read(*base, self._older[:count]):
+                base = None
+        count = os.preadv(fd, [self._file[:count]], offset)
+        if not count:
+            return 0
+        sent = self._encode(count, base)
+        self.bytes_saved += count - sent
+        now = time.monotonic()
+        if has_bases:
+            self._differences.took(now - self._last_at, size=count, sent=sent)
+        if base is None:
+            self._trials.took(now - self._last_at, size=count, sent=sent)
+        self._last_at = now
+        return count
+
+    def _encode(self, count: int, base: tuple[Oid, int] | None) -> int:
+        """Sends `count` bytes of the file. Returns their size on the link."""
+        body = self._encoded[_ROOM:]
+        sent = count
+        if base is not None or (self._encodes and self._trials.is_on):
+            older = None if base is None else self._older[:count]
+            sent = megalfs_ext.encode_weights(self._file[:count], body, base=older)
+        if sent > count * (1 - SAVED_SHARE_MIN):
+            body[:count] = self._file[:count]
+            sent, base = count, None
+        if base is None:
+            start = _BASE.size
+            _HEAD.pack_into(self._encoded, start, count, sent)
+        else:
+            start = 0
+            _HEAD.pack_into(self._encoded, 0, count | _HAS_BASE, sent)
+            _BASE.pack_into(self._encoded, _HEAD.size, base[0].raw, base[1])
+        self._lane.send(self._encoded[start : _ROOM + sent], is_last=True)
+        return _BASE.size - start + sent

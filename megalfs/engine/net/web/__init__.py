@@ -1,0 +1,1 @@
+"""Clients of web servers: HTTP, origins and buckets."""

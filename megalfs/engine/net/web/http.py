@@ -1,0 +1,504 @@
+"""A small blocking HTTP client on the standard library: bounded answers, safe redirects, ranges into buffers.
+
+Runs in threads. Peers and trackers are asked directly; origins may go through the user's proxy. `http.client`
+reads a body straight into the caller's buffer, which is what a web seed needs, and costs no import time that
+the command line would notice.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import os
+import re
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterable, Mapping
+from datetime import UTC
+from email.utils import parsedate_to_datetime
+from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import SplitResult, urljoin, urlsplit
+
+import msgspec
+from msgspec import Struct, field
+
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net import reach, socks
+from megalfs.engine.net.peer.certificates import ALPN_HTTP, client_context, key_of
+from megalfs.engine.net.sockets import bytes_waiting, send_at_once, wait_for_bytes
+from megalfs.engine.net.tls_socket import RECEIVE_BYTES, TlsSocket, system_context
+from megalfs.engine.net.web.idle import idle
+from megalfs.engine.net.web.proxy import Proxy
+from megalfs.engine.protocol.relaying import split_relayed
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.errors import (
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    OriginRefusedError,
+    RemoteProtocolError,
+    TemporaryError,
+    UsageError,
+)
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+REDIRECTS_MAX = 5
+TIMEOUT_S = 10.0
+# The lowest average speed after the first TIMEOUT_S. Without it, one byte a second would never time out.
+BYTES_PER_S_MIN = 16 << 10
+READ_BYTES = 256 << 10
+# A read of at least GATHER_BYTES_MIN first waits up to GATHER_S for all its bytes, then takes those that have come.
+GATHER_BYTES_MIN, GATHER_S = 64 << 10, 0.25
+USER_AGENT = "megalfs/0.1"
+JSON_BYTES_MAX = 4 << 20
+SKIP_S = 0.02  # the wait for the body of a redirect, which usually arrives with its headers
+RETRY_AFTER_S_MAX = 30.0  # after this long without data, a pull seeks other sources (manifest_switch_s)
+_SPACE_OR_CONTROL = re.compile(r"[\x00-\x20\x7f]")
+_SECRET_HEADERS = frozenset({"authorization", "cookie", "proxy-authorization"})
+
+Shape = TypeVar("Shape")
+
+
+class NoConnectionError(TemporaryError):
+    """No connection to a server has come about."""
+
+
+class Reply(Struct, frozen=True):
+    """A whole, bounded answer."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+    url: str
+
+    def header(self, name: str) -> str:
+        """The value of a header, or "" if it is missing. The name is case-insensitive."""
+        return next((value for each, value in self.headers.items() if each.lower() == name.lower()), "")
+
+    def read(self, shape: type[Shape]) -> Shape:
+        """The body, which is JSON of that shape; raises RemoteProtocolError."""
+        try:
+            return msgspec.json.decode(self.body, type=shape)
+        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+            raise RemoteProtocolError(f"{self.url} sent a malformed answer: {error}") from error
+
+
+def parse_url(url: str) -> SplitResult:
+    """Splits an http or https URL.
+
+    Raises:
+        UsageError: another scheme, no host, user info, or control characters (header injection).
+    """
+    if _SPACE_OR_CONTROL.search(url):
+        raise UsageError(f"a URL with white space or control characters: {url[:80]!r}")
+    try:
+        parts = urlsplit(url)
+        port_is_valid = parts.port is None or parts.port > 0
+    except ValueError as error:
+        raise UsageError(f"not a URL: {url[:80]!r} ({error})") from error
+    if parts.scheme not in {"http", "https"} or not parts.hostname or not port_is_valid:
+        raise UsageError(f"not an http or https URL: {url[:80]!r}")
+    if parts.username is not None or parts.password is not None:
+        raise UsageError(
+            "a URL must not carry a user name or password", hint="credentials do not belong in links"
+        )
+    return parts
+
+
+def shown_url(url: str) -> str:
+    """A URL without its query. The query of a signed URL is a credential."""
+    return url.partition("?")[0]
+
+
+def check_status(status: int, url: str) -> None:
+    """Raises the MegalfsError for an HTTP status, unless it is 2xx."""
+    if 200 <= status < 300:
+        return
+    if status in {404, 410}:
+        raise NotFoundError(f"{url} does not exist ({status})")
+    if status in {401, 407}:
+        raise NotAuthorisedError(f"{url} requires a login ({status})")
+    if status in {403, 429, 451}:
+        raise OriginRefusedError(f"{url} refused ({status})")
+    if status >= 500 or status == 408:
+        raise TemporaryError(f"{url} is unavailable ({status})")
+    raise RemoteProtocolError(f"{url} answers with status {status}")
+
+
+def retry_after_s(value: str | None, date: str | None = None) -> float | None:
+    """The seconds that a Retry-After header requests (RFC 9110 section 10.2.3); None without the header.
+
+    Args:
+        date: the Date header of the same response. An absolute time refers to the server's clock.
+    """
+    text = (value or "").strip()
+    if text.isascii() and text.isdecimal():
+        return float(text[:10])
+    try:
+        when = _timestamp(text)
+    except ValueError:
+        return None
+    now = time.time()  # noqa: TID251 - compared with another host's clock
+    with contextlib.suppress(ValueError):
+        now = _timestamp(date or "")
+    return max(0.0, when - now)
+
+
+def _timestamp(text: str) -> float:
+    """A date of HTTP, in any of its three forms; all mean UTC."""
+    found = parsedate_to_datetime(text)
+    return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
+
+
+class _Response(http.client.HTTPResponse):
+    """Reads a long body in large blocks. At 1 Gbit/s, `http.client` alone wakes its thread 12,000 times per GiB."""
+
+    def __init__(self, sock: socket.socket, debuglevel: int = 0, method: str | None = None) -> None:
+        super().__init__(sock, debuglevel, method)
+        self._socket = sock
+
+    def readinto(self, b: WriteableBuffer) -> int:
+        view = memoryview(b).cast("B")
+        # Buffers may hold the next bytes already. Wait only for bytes that have certainly not been received.
+        count = min(len(view), (self.length or 0) - RECEIVE_BYTES - GATHER_BYTES_MIN)
+        if (
+            count >= GATHER_BYTES_MIN
+            and not self.isclosed()
+            and not wait_for_bytes(self._socket, count, GATHER_S)
+        ):
+            view = view[: max(1, bytes_waiting(self._socket))]
+        return super().readinto(view)
+
+
+class _PlainConnection(http.client.HTTPConnection):
+    """HTTP over TCP to an address that `reach` allows, or to a proxy."""
+
+    response_class = _Response
+
+    def __init__(self, host: str, port: int | None, *, timeout: float, proxy: Proxy | None = None) -> None:
+        super().__init__(proxy.host if proxy else host, proxy.port if proxy else port, timeout=timeout)
+        # The standard library's `connect` calls this. Its third argument, the source address, is never set.
+        self._create_connection = lambda address, timeout, _: _dial(address, timeout, proxy)
+
+
+def _dial(address: tuple[str, int], timeout: float, proxy: Proxy | None) -> socket.socket | TlsSocket:
+    sock = reach.open_socket(*address, timeout)
+    return TlsSocket(sock, system_context(), proxy.host) if proxy and proxy.is_tls else sock
+
+
+class _TlsConnection(_PlainConnection):
+    """HTTP over TLS. The certificate is checked for `host`, also through a proxy."""
+
+    default_port = http.client.HTTPS_PORT
+
+    def __init__(
+        self, host: str, port: int | None, *, timeout: float, context: ssl.SSLContext, proxy: Proxy | None
+    ) -> None:
+        super().__init__(host, port, timeout=timeout, proxy=proxy)
+        self._tls_context, self._tls_name = context, host
+        if proxy is not None:
+            self.set_tunnel(host, port or self.default_port, headers=dict(proxy.headers))
+
+    def connect(self) -> None:
+        super().connect()
+        # TlsSocket has all the socket methods that http.client uses.
+        self.sock = TlsSocket(self.sock, self._tls_context, self._tls_name)
+
+
+class _NodeConnection(_PlainConnection):
+    """HTTP over TLS with a node, in which both ends prove their keys."""
+
+    def __init__(self, host: str, port: int | None, *, timeout: float, private: SigningKey) -> None:
+        super().__init__(host, port, timeout=timeout)
+        self._private = private
+
+    def connect(self) -> None:
+        waiting = split_relayed(address := HostPort(self.host, self.port))
+        if waiting is None:
+            super().connect()
+        else:
+            from megalfs.engine.net.peer.tls import open_waiting
+
+            self.sock = open_waiting(address, self._private)
+            self.sock.settimeout(self.timeout)
+            send_at_once(self.sock)
+        context = client_context(self._private, ALPN_HTTP)
+        self.sock = sock = TlsSocket(self.sock, context, None)
+        peer = key_of(sock.certificate)
+        if waiting is not None and peer != waiting[1]:
+            raise ConnectionError("a node with another key answers there")
+
+
+class HttpConnection:
+    """One kept-alive connection to one host, through a proxy if `proxies` names one.
+
+    GET and HEAD requests use an idle connection of this process if there is one. Connections to nodes are not shared.
+    """
+
+    def __init__(
+        self,
+        parts: SplitResult,
+        *,
+        proxies: Mapping[str, str],
+        timeout_s: float = TIMEOUT_S,
+        private: SigningKey | None = None,
+        context: ssl.SSLContext | None = None,
+    ) -> None:
+        """
+        Args:
+            private: the key to authenticate with, if the host is a node.
+            context: the certificates to trust, if the user configured them for this host.
+        """
+        assert parts.hostname is not None
+        self.parts = parts
+        self._proxy = through = Proxy.of(parts, proxies) if proxies else None
+        if through is not None:
+            reach.name([f"http://{HostPort(through.host, through.port)}"])
+            reach.check_unresolved(parts.geturl())
+        self._is_absolute = through is not None and parts.scheme == "http"
+        self._is_cut = self._is_connecting = False
+        self._pid = os.getpid()
+        self._cutting = threading.Lock()  # a late `cut` must not hit the socket's next user
+        self._response: http.client.HTTPResponse | None = None  # the last one, if its socket may be shared
+        # `http.client` forgets both if the server will close the connection.
+        self._detached: tuple[socket.socket, http.client.HTTPResponse] | None = None
+        host, port = parts.hostname, parts.port
+        if private is not None:
+            self.http: http.client.HTTPConnection = _NodeConnection(
+                host, port, timeout=timeout_s, private=private
+            )
+        elif parts.scheme == "https":
+            context = context or system_context()
+            self.http = _TlsConnection(host, port, timeout=timeout_s, context=context, proxy=through)
+        else:
+            self.http = _PlainConnection(host, port, timeout=timeout_s, proxy=through)
+        self._way = (
+            None if private else (parts.scheme, host, parts.port, repr(through), socks.server(), context)
+        )
+
+    def request(
+        self,
+        method: str,
+        url: str,
+        *,
+        headers: Mapping[str, str],
+        body: bytes | Iterable[bytes] | None = None,
+    ) -> http.client.HTTPResponse:
+        """Sends one request and returns the answer with its body unread; raises TemporaryError."""
+        self._leave_to_parent()
+        parts = urlsplit(url)
+        target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+        if self._is_absolute:
+            target = f"{parts.scheme}://{parts.netloc}{target}"
+        sent = {"User-Agent": USER_AGENT, "Accept-Encoding": "identity", **headers}
+        if self._proxy is not None and self._is_absolute:
+            sent |= self._proxy.headers
+        self._response, is_shared = None, self._way is not None and method in {"GET", "HEAD"}
+        if is_shared and self.http.sock is None and (sock := idle.take(self._way)) is not None:
+            sock.settimeout(self.http.timeout)
+            self.http.sock = sock
+        if self._is_cut:
+            self.cut()  # the earlier call left the socket open if it was idle
+        is_kept = self.http.sock is not None
+        try:
+            try:
+                response = self._send(method, target, body, sent)
+            except (ConnectionError, http.client.BadStatusLine):
+                if not is_kept or self._is_cut or method == "POST":
+                    raise
+                self.close()  # servers close idle connections silently: RFC 9112 section 9.3.1
+                response = self._send(method, target, body, sent)
+        except (OSError, http.client.HTTPException) as error:
+            raise self._silence(error) from error
+        if response.status == 407 and self._proxy is not None:
+            raise self._wants_login(self._proxy)
+        is_final = response.status >= 200  # `http.client` skips no interim response but 100
+        self._response = response if is_shared and is_final else None
+        return response
+
+    def _leave_to_parent(self) -> None:
+        """Drops a socket that was inherited by a fork. Two processes would read parts of each other's answers."""
+        if self._pid != os.getpid():
+            self._pid, self._response, self._detached = os.getpid(), None, None
+            self.http.close()
+
+    def skip_body(self) -> None:
+        """Reads the body of a redirect if it has arrived, so that the connection stays usable after `close`."""
+        if self._response is not None and self._response.length and self.http.sock is not None:
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                self.http.sock.settimeout(SKIP_S)
+                self._response.read1(READ_BYTES)
+
+    def _wants_login(self, proxy: Proxy) -> NotAuthorisedError:
+        self.close()
+        return NotAuthorisedError(
+            f"{proxy} requires a login", hint="http://USER:PASSWORD@HOST:PORT names one"
+        )
+
+    def _send(
+        self, method: str, target: str, body: bytes | Iterable[bytes] | None, headers: Mapping[str, str]
+    ) -> http.client.HTTPResponse:
+        self._connect()
+        self.http.request(method, target, body=body, headers=headers)
+        sock, response = self.http.sock, self.http.getresponse()
+        self._detached = (sock, response) if response.will_close else None
+        return response
+
+    def open(self) -> None:
+        """Connects ahead of `request`, if necessary. Raises TemporaryError."""
+        try:
+            self._connect()
+        except OSError as error:
+            raise self._silence(error) from error
+
+    def _connect(self) -> None:
+        self._is_connecting = self.http.sock is None
+        if self._is_connecting:
+            self.http.connect()
+        self._is_connecting = False
+
+    def _silence(self, error: Exception) -> MegalfsError:
+        if self._proxy is not None and "Tunnel connection failed: 407" in str(error):
+            return self._wants_login(self._proxy)
+        self.close()
+        why = getattr(error, "strerror", None) or str(error) or type(error).__name__
+        through = f" through {self._proxy}" if self._proxy is not None else ""
+        kind = NoConnectionError if self._is_connecting else TemporaryError
+        return kind(f"{self.parts.netloc} did not answer{through}: {why}")
+
+    def cut(self) -> None:
+        """Aborts the connection, which wakes any thread that is blocked on it. An idle socket stays open."""
+        with self._cutting, contextlib.suppress(OSError):
+            self._is_cut = True
+            sock, detached = self.http.sock, self._detached
+            if sock is None and detached is not None:
+                sock = detached[0]
+            if sock is not None and not self._is_idle:
+                sock.shutdown(socket.SHUT_RDWR)
+
+    @property
+    def _is_idle(self) -> bool:
+        return (response := self._response) is not None and response.length == 0
+
+    def close(self) -> None:
+        """Passes the socket to `idle` if the last response was read to its end. Otherwise closes it."""
+        self._leave_to_parent()
+        with self._cutting:
+            sock, self._response = self.http.sock if self._is_idle else None, None
+            if sock is not None:
+                self.http.sock = None
+            detached, self._detached = self._detached, None
+        self.http.close()
+        if detached is not None:
+            detached[1].close()
+        if sock is not None:
+            idle.put(self._way, sock)
+
+
+class HttpClient(Struct, frozen=True):
+    """Sends short requests, and limits the size of responses.
+
+    Attributes:
+        proxies: maps a scheme to a proxy URL, and "no" to the exempt hosts.
+        private: the key to authenticate with. If set, the server must be a node and prove its own key.
+    """
+
+    proxies: Mapping[str, str] = field(default_factory=dict)
+    private: SigningKey | None = None
+    timeout_s: float = TIMEOUT_S
+
+    def get(
+        self, url: str, *, bytes_max: int = JSON_BYTES_MAX, headers: Mapping[str, str] | None = None
+    ) -> Reply:
+        """Gets a whole body of at most `bytes_max` bytes, whatever the status; follows safe redirects."""
+        return self._exchange("GET", url, bytes_max=bytes_max, headers=headers or {}, body=None)
+
+    def head(self, url: str, *, headers: Mapping[str, str] | None = None) -> Reply:
+        """Sends a HEAD request. Does not follow redirects."""
+        return self._exchange("HEAD", url, bytes_max=0, headers=headers or {}, body=None)
+
+    def post(self, url: str, body: bytes, *, headers: Mapping[str, str] | None = None) -> Reply:
+        """Posts a body; the answer is bounded like `get`'s."""
+        return self._exchange("POST", url, bytes_max=JSON_BYTES_MAX, headers=headers or {}, body=body)
+
+    def send(
+        self,
+        method: str,
+        url: str,
+        body: bytes | None,
+        *,
+        headers: Mapping[str, str],
+        bytes_max: int = JSON_BYTES_MAX,
+    ) -> Reply:
+        """Sends a request with any method. Only a GET follows redirects."""
+        return self._exchange(method, url, bytes_max=bytes_max, headers=headers, body=body)
+
+    def post_json(self, url: str, value: object, *, headers: Mapping[str, str] | None = None) -> Reply:
+        """Posts JSON; the answer is bounded like `get`'s."""
+        body = json.dumps(value, separators=(",", ":")).encode()
+        sent = {"Content-Type": "application/json", **(headers or {})}
+        return self.post(url, body, headers=sent)
+
+    def _exchange(
+        self, method: str, url: str, *, bytes_max: int, headers: Mapping[str, str], body: bytes | None
+    ) -> Reply:
+        sent = headers
+        for _ in range(REDIRECTS_MAX + 1):
+            connection = HttpConnection(
+                parse_url(url), proxies=self.proxies, timeout_s=self.timeout_s, private=self.private
+            )
+            deadline = threading.Timer(self.timeout_s, connection.cut)
+            deadline.daemon = True
+            deadline.start()
+            try:
+                response = connection.request(method, url, headers=sent, body=body)
+                deadline.cancel()
+                is_redirect = response.status in {301, 302, 303, 307, 308}
+                if is_redirect and method == "GET" and self.private is None:
+                    connection.skip_body()
+                    url, sent = follow(url, response.headers.get("Location", ""), sent)
+                    continue
+                content = _read(response, bytes_max, url, timeout_s=self.timeout_s)
+                return Reply(response.status, dict(response.headers), content, url)
+            finally:
+                deadline.cancel()
+                connection.close()
+        raise RemoteProtocolError(f"{url} redirects more than {REDIRECTS_MAX} times")
+
+
+def follow(url: str, location: str, headers: Mapping[str, str]) -> tuple[str, dict[str, str]]:
+    """The URL and headers for a redirect. Drops credentials if the host changes, and refuses https to http."""
+    target = urljoin(url, location)
+    try:
+        old, new = parse_url(url), parse_url(target)
+    except UsageError as error:
+        raise RemoteProtocolError(f"{url} redirects to an unusable URL: {error}") from error
+    if old.scheme == "https" and new.scheme == "http":
+        raise RemoteProtocolError(f"{url} redirects from https to http")
+    reach.lead(url, target)
+    kept = dict(headers)
+    if (old.hostname, old.port) != (new.hostname, new.port):
+        kept = {name: value for name, value in kept.items() if name.lower() not in _SECRET_HEADERS}
+    return target, kept
+
+
+def _read(response: http.client.HTTPResponse, bytes_max: int, url: str, *, timeout_s: float) -> bytes:
+    body = bytearray()
+    started_s = time.monotonic()
+    try:
+        while block := response.read1(READ_BYTES):
+            body += block
+            if len(body) > bytes_max:
+                raise RemoteProtocolError(f"{url} answers with more than {bytes_max} bytes")
+            if time.monotonic() - started_s > timeout_s + len(body) / BYTES_PER_S_MIN:
+                raise TemporaryError(f"{url} answers too slowly")
+    except (OSError, http.client.HTTPException) as error:
+        raise TemporaryError(f"{url} stopped in the middle of its answer") from error
+    if response.length:  # read1 does not report a truncated body
+        raise TemporaryError(f"{url} stopped in the middle of its answer")
+    return bytes(body)

@@ -1,0 +1,93 @@
+"""Selects the HTTP proxy for an origin from the environment, and records which variable named it."""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING
+from urllib.parse import SplitResult, quote, unquote, urlsplit
+
+from msgspec import Struct
+
+from megalfs.engine.net import socks
+from megalfs.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+DEFAULT_PORTS = {"http": 80, "https": 443}
+
+
+class Proxy(Struct, frozen=True):
+    """One proxy. Errors include its `str()`, so that its refusal is not mistaken for the origin's."""
+
+    host: str
+    port: int
+    variable: str
+    headers: Mapping[str, str]  # a login, where the variable has one
+    is_tls: bool = (
+        # Set by https:// in the variable. The proxy's certificate is then checked, and the login is encrypted.
+        False
+    )
+
+    @classmethod
+    def of(cls, parts: SplitResult, proxies: Mapping[str, str]) -> Proxy | None:
+        """The proxy for a URL, or None. The setting `socks` replaces all HTTP proxies.
+
+        Args:
+            proxies: maps `http`, `https` and `all` to URLs, and `no` to the hosts that are reached directly.
+
+        Raises:
+            UsageError: the variable does not name an HTTP proxy.
+        """
+        variable = next((name for name in (parts.scheme, "all") if proxies.get(name)), None)
+        if variable is None or socks.server() or _is_exempt(parts, proxies.get("no", "")):
+            return None
+        text = proxies[variable]
+        scheme, _, rest = (text if "://" in text else f"http://{text}").partition("://")
+        login, _, address = rest.rpartition("@")
+        with suppress(ValueError):  # an invalid port or IPv6 address
+            # A password may contain characters that end the host part of a URL.
+            found = urlsplit(f"{scheme}://{quote(login, safe=':%')}{'@' * bool(login)}{address}")
+            if found.scheme in DEFAULT_PORTS and found.hostname:
+                port = found.port or DEFAULT_PORTS[found.scheme]
+                is_tls = found.scheme == "https"
+                return cls(found.hostname, port, f"{variable}_proxy", _login(found), is_tls)
+        raise UsageError(
+            f"{variable}_proxy names {scheme}://{address.partition('/')[0]}, which is not an HTTP proxy",
+            hint=f"unset it, or add {parts.hostname} to no_proxy",
+        )
+
+    def __str__(self) -> str:
+        return f"the proxy {self.host}:{self.port} ({self.variable})"
+
+
+def _login(parts: SplitResult) -> dict[str, str]:
+    if parts.username is None:
+        return {}
+    pair = f"{unquote(parts.username)}:{unquote(parts.password or '')}".encode()
+    return {"Proxy-Authorization": f"Basic {base64.b64encode(pair).decode()}"}
+
+
+def _is_exempt(parts: SplitResult, exceptions: str) -> bool:
+    """Whether `no_proxy` names the host, its domain, or a network that its address is in.
+
+    The syntax is that of curl and Go ("Environment variables" in curl's manual, Go's x/net/http/httpproxy). Commas or
+    spaces separate entries. `*` matches all hosts. An entry with a port matches only that port.
+    """
+    host, port = (parts.hostname or "").rstrip("."), parts.port or DEFAULT_PORTS[parts.scheme]
+    return any(_covers(entry.lower(), host, port) for entry in re.split(r"[,\s]+", exceptions) if entry)
+
+
+def _covers(entry: str, host: str, port: int) -> bool:
+    if entry == "*":
+        return True
+    with suppress(ValueError):  # before ports: an IPv6 address has colons of its own
+        return ipaddress.ip_address(host) in ipaddress.ip_network(entry.strip("[]"), strict=False)
+    name, colon, only = entry.rpartition(":")
+    if colon and only.isdecimal() and not entry.endswith("]"):
+        return int(only) == port and _covers(name, host, port)
+    name = entry.removeprefix("*").strip(".")
+    return bool(name) and (host == name or host.endswith(f".{name}"))

@@ -1,0 +1,688 @@
+"""Web seeds: a plain HTTP server with Range as a source of pieces (the idea of BEP 19), or of the whole blob.
+
+An origin is asked for runs like a peer, and its bytes pass the same verification. It has its own threads, each with one
+keep-alive connection. These failures are distinguished, since each needs a different reaction: the file is missing, the
+server refuses, it ignores Range (usable for the whole file only), the file changed during the download, or the server
+is unavailable or limits the rate.
+
+Three kinds of recovery cost nothing. A connection that breaks after delivering data is resumed, since some servers
+close every connection after a megabyte. A redirect's target is cached only until it refuses, since signed URLs expire.
+An expired link is renewed if its `LinkHeaders` have a `renew` function.
+"""
+
+from __future__ import annotations
+
+import http.client
+import logging
+import math
+import queue
+import re
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from urllib.parse import quote
+
+from msgspec import Struct
+
+from megalfs.engine.chunk.growing import Growing
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.limiter import Limiter
+from megalfs.engine.net.peer.sinks import Fill, GranuleBuffer, LaneReporter, Receiver, Sink
+from megalfs.engine.net.web.http import (
+    REDIRECTS_MAX,
+    RETRY_AFTER_S_MAX,
+    HttpConnection,
+    Reply,
+    check_status,
+    follow,
+    parse_url,
+    retry_after_s,
+    shown_url,
+)
+from megalfs.engine.net.web.routes import LinkHeaders
+from megalfs.engine.net.web.signed_urls import signed
+from megalfs.engine.protocol.bitfield import Run
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.errors import (
+    IntegrityError,
+    MegalfsError,
+    OriginRefusedError,
+    RemoteProtocolError,
+    TemporaryError,
+)
+
+log = logging.getLogger(__name__)
+
+READERS_HEADER = "Megalfs-Readers"  # in a node's response: the access list of a restricted blob
+# The bytes per progress report. Reads from a slow origin are small, or the origin would seem stalled.
+READ_BYTES_FIRST, READ_BYTES = 8 << 10, 1 << 20
+SIGN_S = 0.5
+LANES = 2
+SKIPPED_COPIES_MAX = 3  # limits the bytes discarded at a server without Range, in blob sizes
+GROWING_LANES = 4  # one node reads for all, and the origin may limit the rate per connection
+RESUME_BYTES_MIN = 4 << 10  # a connection that broke after fewer bytes is not resumed at once
+ANSWER_BYTES_MAX = 50_000_000_000  # CloudFront, the Hub's CDN, answers 400 to a request for more
+PART_BYTES = 1 << 30  # the length of the ranges in which a larger file is read
+EXPIRED = frozenset({400, 401, 403, 404, 410})  # the statuses of an expired signed URL
+# Other connections may have used up a new link, so retry. A link that always fails will not recover.
+RENEWALS_MAX = 4
+BUSY_MAX = 3  # how often one request obeys Retry-After
+LIMIT_S_MAX = 300.0  # the longest pause that a pull sits out; the Hub counts requests per five minutes
+SHORT_PAUSE_S = 1.0  # a request may wait this long in a swarm, which repeats it only after a longer silence
+# RFC 9110 section 14.1: range units are case-insensitive.
+_CONTENT_RANGE = re.compile(r"bytes (\d+)-(\d+)/(\d+|\*)\s*\Z", re.IGNORECASE)
+_RESET = re.compile(r"\bt=([0-9]{1,6})\b")
+# The registered HTTP content codings that compress. Other values in the header leave the bytes unchanged.
+_COMPRESSING = frozenset({"br", "compress", "deflate", "gzip", "x-compress", "x-gzip", "zstd"})
+
+
+def origin_url(template: str, *, oid: Oid, name: str | None, in_tree: str = "") -> str:
+    """The URL of a blob at an origin: `{oid}` and `{name}` are filled in; a base (ends in `/`) gets name or oid.
+
+    Args:
+        in_tree: the file's path in a directory. A URL without `{oid}` or `{name}` then names the directory.
+    """
+    if "{oid}" in template or "{name}" in template:
+        url = template.replace("{oid}", str(oid)).replace("{name}", quote(name or str(oid)))
+    elif template.endswith("/"):
+        url = template + quote(in_tree or name or str(oid))
+    elif in_tree:
+        base, mark, query = template.partition("?")
+        url = f"{base.removesuffix('/')}/{quote(in_tree)}{mark}{query}"
+    else:
+        url = template
+    parse_url(url)
+    return url
+
+
+class OtherSizeError(IntegrityError):
+    """A source reports an unexpected size. None of its bytes were used, and the pointer may be wrong."""
+
+
+class NoRangeError(RemoteProtocolError):
+    """The server answers a range request with the whole file."""
+
+
+class GarbledError(TemporaryError):
+    """TLS found that bytes were changed between the server and this machine."""
+
+
+class OriginLimitError(TemporaryError, OriginRefusedError):
+    """The server limits the rate of requests. A pull keeps it as a source, unless its pauses are too long in all."""
+
+    exit_code = OriginRefusedError.exit_code
+
+    def __init__(self, reply: Reply, *, paused_s: float) -> None:
+        super().__init__(f"{reply.url} refused ({reply.status})")
+        self.reply = reply
+        self.is_retryable = paused_s + (wanted_pause_s(reply) or 0.0) <= RETRY_AFTER_S_MAX
+
+
+class PausingLink(LinkHeaders):
+    """A link whose owner sits out rate limits. A request does not wait: it records the pause here, and fails."""
+
+    def __init__(self, headers: Mapping[str, str], *, patience_s: float) -> None:
+        """`patience_s` is the longest pause that the owner sits out."""
+        link = headers if isinstance(headers, LinkHeaders) else LinkHeaders(headers)
+        super().__init__(link, route=link.route, renew=link.renew, pause_s_max=link.pause_s_max)
+        self.paused_until: float | None = None  # a `time.monotonic` value, until `resume`
+        self._patience_s = patience_s
+        self._pauses = 0  # in a row without progress
+
+    def takes_pause(self, reply: Reply) -> bool:
+        """Records the pause that a 429 asks for. Returns False if the owner will not sit it out."""
+        pause_s = wanted_pause_s(reply) or 0.0
+        if self._pauses >= BUSY_MAX or not SHORT_PAUSE_S < pause_s <= self._patience_s:
+            return False
+        last, self.paused_until = self.paused_until, time.monotonic() + pause_s
+        if last is None:
+            log.warning("%s limits the rate of requests; waiting %.0f s", reply.url, pause_s)
+        return True
+
+    def resume(self) -> None:
+        """Ends the pause."""
+        self.paused_until, self._pauses = None, self._pauses + 1
+
+    def progressed(self) -> None:
+        """Forgets the earlier pauses."""
+        self._pauses = 0
+
+
+def wanted_pause_s(reply: Reply) -> float | None:
+    """The pause that a server requests in `RateLimit` (an IETF draft) or `Retry-After` (RFC 9110)."""
+    found = _RESET.search(reply.header("RateLimit")) if reply.status == 429 else None
+    return float(found[1]) if found else retry_after_s(reply.header("Retry-After"))
+
+
+def _broken_answer(url: str, error: Exception) -> TemporaryError:
+    if "BAD_RECORD_MAC" in str(error):
+        return GarbledError(f"bytes from {url} were changed in transit")
+    return TemporaryError(f"{url} stopped in the middle of an answer")
+
+
+def part_bytes(size: int, total: int) -> int:
+    """How many of `size` wanted bytes one request may ask for, in a blob of `total` bytes."""
+    return size if total <= ANSWER_BYTES_MAX else min(size, PART_BYTES)
+
+
+def _total_of(response: http.client.HTTPResponse, at: int) -> int | None:
+    """The size of the blob that a response reports. Its body starts at `at`, and is unread."""
+    match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
+    if response.status == 206 and match:
+        return None if match[3] == "*" else int(match[3])
+    return None if response.length is None else at + response.length
+
+
+class Origin:
+    """One blob at one plain HTTP server, over one kept-alive connection. Not shared between threads."""
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        proxies: Mapping[str, str],
+        headers: Mapping[str, str] | None = None,
+        private: SigningKey | None = None,
+        may_pause: bool = True,
+    ) -> None:
+        """
+        Args:
+            private: the key to authenticate with, if the server is a node.
+            may_pause: wait for a busy server, if it says how long.
+        """
+        self.url = url
+        self.readers: tuple[str, ...] = ()  # the blob's access list, from the last response
+        self._private = private
+        self._may_pause = may_pause
+        self._proxies = proxies
+        self._link = headers if isinstance(headers, LinkHeaders) else LinkHeaders(headers or {})
+        self._at, self._headers = url, dict(self._link)  # replaced when the link expires
+        self._renewals = 0  # since the last successful response
+        # The target of the last redirect, and the headers for it.
+        self._goal: tuple[str, dict[str, str]] | None = None
+        self._connection: HttpConnection | None = None
+        self._read_bytes = READ_BYTES_FIRST  # follows the speed of the connection
+        self._etag: str | None = None
+        self._is_cut = threading.Event()
+
+    @property
+    def name(self) -> str:
+        """The URL for display, without its query."""
+        return shown_url(self.url)
+
+    def size(self) -> int | None:
+        """The blob's size in bytes, if the server reports it. Raises the errors of `check_status`.
+
+        It requests one byte, since a signed URL often does not allow HEAD.
+        """
+        response = self._open({"Range": "bytes=0-0"})
+        self.close()
+        check_status(response.status, self.name)
+        match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
+        reported = match[3] if match else response.headers.get("Content-Length", "")
+        return int(reported) if reported.isdecimal() and (match or response.status == 200) else None
+
+    def fetch_range(self, offset: int, size: int, total: int) -> http.client.HTTPResponse:
+        """Asks for exactly `size` bytes at `offset` of a blob of `total` bytes; the body is unread.
+
+        Raises:
+            RemoteProtocolError: the server ignores Range, sends another range, or the file there changed.
+            MegalfsError: as `check_status` maps refusals.
+        """
+        response = self._open({"Range": f"bytes={offset}-{offset + size - 1}"})
+        if response.status == 200 and offset == 0 and size == total:
+            reported = response.headers.get("Content-Length")
+            self._check_encoding(response, reported, total)
+            return self._same_file(response, total, reported)
+        if response.status == 200:
+            self.close()
+            raise NoRangeError(f"{self.name} ignores Range")
+        if response.status == 416:
+            self.close()
+            raise RemoteProtocolError(f"{self.name} reports a size other than {total} bytes")
+        check_status(response.status, self.name)
+        match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
+        self._check_encoding(response, match and match[3], total)
+        if match is None or (int(match[1]), int(match[2])) != (offset, offset + size - 1):
+            self.close()
+            raise RemoteProtocolError(f"{self.name} sent a range that was not requested")
+        return self._same_file(response, total, match[3])
+
+    def fetch_from(self, offset: int, *, total: int | None = None) -> tuple[http.client.HTTPResponse, int]:
+        """Asks for the rest of a blob, of `total` bytes where that is known; returns the answer and where it starts.
+
+        An answer with status 206 may end earlier: see `part_bytes`.
+        """
+        last = ""
+        if total is not None and total > max(offset, ANSWER_BYTES_MAX):
+            last = str(offset + part_bytes(total - offset, total) - 1)
+        is_range = bool(offset or last)
+        response = self._open({"Range": f"bytes={offset}-{last}"} if is_range else {})
+        if response.status == 400 and total is None:
+            self.close()
+            if (total := self.size()) is not None and total > ANSWER_BYTES_MAX:
+                return self.fetch_from(offset, total=total)
+        if is_range and response.status == 206:
+            match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
+            if match is not None and int(match[1]) == offset:
+                self._check_encoding(response, match[3], total)
+                return response, offset
+        if is_range and response.status in {206, 416}:  # the range failed, so request the whole file
+            self.close()
+            response = self._open({})
+        check_status(response.status, self.name)
+        if response.status == 206:
+            self.close()
+            raise RemoteProtocolError(f"{self.name} sent a range that was not requested")
+        self._check_encoding(response, response.headers.get("Content-Length"), total)
+        return response, 0
+
+    def fill_range(self, offset: int, size: int, total: int) -> Fill:
+        """Like `fetch_range`, but returns a function that fills views with the bytes of the range, in order."""
+        at, stop = offset, offset + size
+
+        def ask() -> tuple[http.client.HTTPResponse, int, int]:
+            """The next response, with its start and end."""
+            count = part_bytes(stop - at, total)
+            return self.fetch_range(at, count, total), at, at + count
+
+        response, opened_at, ends_at = ask()
+
+        def fill(view: memoryview, progressed: Callable[[int], None]) -> None:
+            nonlocal at, opened_at, ends_at, response
+            start, end = at, at + len(view)
+
+            def came(count: int) -> None:
+                nonlocal at
+                at += count
+                progressed(count)
+
+            while at < end:
+                if at == ends_at:
+                    response, opened_at, ends_at = ask()
+                try:
+                    until = min(end, ends_at)
+                    self.fill_from(response)(view[at - start : until - start], came)
+                    at = until
+                except TemporaryError:
+                    self.close()
+                    if at - opened_at < RESUME_BYTES_MIN or self._is_cut.is_set():
+                        raise
+                    response, opened_at, ends_at = ask()
+                if at == ends_at:
+                    self._end(response)
+
+        return fill
+
+    def fill_from(self, response: http.client.HTTPResponse) -> Fill:
+        """Reads a body into views; raises TemporaryError when it ends early."""
+
+        def fill(view: memoryview, progressed: Callable[[int], None]) -> None:
+            got = 0
+            try:
+                while got < len(view):
+                    began_at, size = time.monotonic(), self._read_bytes
+                    count = response.readinto(view[got : got + size])
+                    is_slow = count < min(size, len(view) - got) or time.monotonic() - began_at > SIGN_S
+                    size = size // 2 if is_slow else min(2 * size, max(READ_BYTES, len(view)))
+                    self._read_bytes = max(size, READ_BYTES_FIRST)
+                    if not count:
+                        raise TemporaryError(f"{self.name} closed the connection in the middle of an answer")
+                    got += count
+                    if got < len(view):
+                        progressed(count)
+            except (OSError, http.client.HTTPException) as error:
+                raise _broken_answer(self.name, error) from error
+
+        return fill
+
+    def _end(self, response: http.client.HTTPResponse) -> None:
+        """Reads the end of a response, such as the final HTTP chunk, so that the connection can be reused."""
+        if response.isclosed():
+            return
+        try:
+            is_ended = not response.read(1)
+        except (OSError, http.client.HTTPException):
+            is_ended = False
+        if not is_ended:
+            self.close()
+
+    def stream(self, offset: int, size: int | None) -> Iterator[tuple[int, bytes]]:
+        """Yields the rest of the blob as pairs of offset and block.
+
+        A server that ignores Range restarts at 0 whenever its connection breaks.
+
+        Args:
+            size: the blob's size in bytes, if known.
+
+        Raises:
+            OtherSizeError: the server reports a different size.
+            MegalfsError: the server refused (see `check_status`), or a connection broke without progress.
+        """
+        while True:
+            response, at = self.fetch_from(offset, total=size)
+            total = _total_of(response, at)
+            if size is not None and total not in {None, size}:
+                self.close()
+                raise OtherSizeError(f"{self.name} has {total} bytes, not {size}")
+            begun = offset
+            try:
+                for block in blocks(response, self.name, READ_BYTES):
+                    yield at, block
+                    at += len(block)
+                    offset = max(offset, at)
+            except TemporaryError:
+                self.close()
+                if offset - begun < RESUME_BYTES_MIN or self._is_cut.is_set():
+                    raise
+                if offset != size:
+                    continue
+            size = size or total
+            if response.status != 206 or size is None or not begun < offset < size:
+                return
+            self._end(response)
+
+    def cut(self) -> None:
+        """Aborts the connection. Wakes a thread that is blocked on it, or that waits for a busy server."""
+        self._is_cut.set()
+        if (connection := self._connection) is not None:
+            connection.cut()
+
+    def close(self) -> None:
+        """Gives up the connection."""
+        self._read_bytes = READ_BYTES_FIRST
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    def _open(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:
+        """Sends the request, and retries if a busy server says how long to wait. Raises OriginLimitError."""
+        pauses_left, paused_s = BUSY_MAX if self._may_pause else 0, 0.0
+        while (response := self._follow(headers)).status in {429, 503}:
+            self.close()
+            reply = Reply(response.status, dict(response.headers), b"", self.name)
+            if reply.status == 429 and isinstance(self._link, PausingLink) and self._link.takes_pause(reply):
+                raise OriginLimitError(reply, paused_s=math.inf)  # the swarm drops the origin
+            pause_s = wanted_pause_s(reply)
+            if not pauses_left or pause_s is None or pause_s > (self._link.pause_s_max or RETRY_AFTER_S_MAX):
+                if response.status == 429:
+                    raise OriginLimitError(reply, paused_s=paused_s)
+                break
+            if pause_s > RETRY_AFTER_S_MAX:
+                log.warning("%s asks for a pause; waiting %.0f s", self.name, pause_s)
+            if self._is_cut.wait(pause_s):
+                raise TemporaryError("the pull has ended")
+            pauses_left, paused_s = pauses_left - 1, paused_s + pause_s
+        return response
+
+    def _follow(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:
+        """Sends the request to the last redirect's target. If that refuses, falls back to the original URL."""
+        if self._goal is not None:
+            goal, self._goal = self._goal, None
+            response = self._walk(*goal, headers)
+            if response.status not in EXPIRED:
+                return response
+            self.close()
+        response = self._walk(signed(self._at), self._headers, headers)
+        while response.status in EXPIRED and self._link.renew is not None and self._renewals < RENEWALS_MAX:
+            self.close()
+            self._renewals += 1
+            self._at, renewed = self._link.renew(self._at, response.status)
+            self._headers = dict(renewed)
+            response = self._walk(signed(self._at), self._headers, headers)
+        if response.status < 300:
+            self._renewals = 0
+        return response
+
+    def _walk(self, url: str, own: dict[str, str], headers: Mapping[str, str]) -> http.client.HTTPResponse:
+        for _ in range(REDIRECTS_MAX + 1):
+            route = self._link.route(url)
+            if self._connection is None:
+                self._connection = HttpConnection(
+                    parse_url(url),
+                    proxies=self._proxies if route.proxies is None else route.proxies,
+                    private=self._private,
+                    context=route.context,
+                )
+            if self._is_cut.is_set():  # `cut` may have run before this connection existed
+                raise TemporaryError("the pull has ended")
+            response = self._connection.request("GET", url, headers={**route.headers, **own, **headers})
+            self.readers = tuple(response.headers.get(READERS_HEADER, "").split())
+            if response.status not in {301, 302, 303, 307, 308} or self._private is not None:
+                self._goal = None if url == self._at else (url, own)
+                return response
+            url, own = follow(url, response.headers.get("Location", ""), own)
+            self._connection.skip_body()
+            self.close()
+        raise RemoteProtocolError(f"{self.name} redirects more than {REDIRECTS_MAX} times")
+
+    def _check_encoding(
+        self, response: http.client.HTTPResponse, reported: str | None, total: int | None
+    ) -> None:
+        """Rejects a response that was compressed for the transfer.
+
+        A file that is stored compressed may have the same header. It is accepted, because it has the expected size.
+
+        Args:
+            reported: the total size in bytes that the server reports.
+        """
+        words = {each.strip().lower() for each in response.headers.get("Content-Encoding", "").split(",")}
+        is_stored = reported is not None and reported.isdecimal() and total in {None, int(reported)}
+        if words & _COMPRESSING and not is_stored:
+            self.close()
+            raise RemoteProtocolError(f"{self.name} compresses the file, which must be sent unchanged")
+
+    def _same_file(
+        self, response: http.client.HTTPResponse, total: int, reported: str | None
+    ) -> http.client.HTTPResponse:
+        etag = response.headers.get("ETag", "").removeprefix("W/") or self._etag
+        if reported not in {None, "*"} and reported != str(total):
+            self.close()
+            raise RemoteProtocolError(f"{self.name} has {reported} bytes instead of {total}")
+        if self._etag is not None and etag != self._etag:
+            self.close()
+            raise RemoteProtocolError(f"{self.name} changed while it was read")
+        self._etag = etag
+        return response
+
+
+def blocks(response: http.client.HTTPResponse, url: str, size: int) -> Iterator[bytes]:
+    """The body as it comes, in blocks of at most `size` bytes; raises TemporaryError when it ends early."""
+    try:
+        while block := response.read1(size):
+            yield block
+    except (OSError, http.client.HTTPException) as error:
+        raise _broken_answer(url, error) from error
+    if response.length:  # read1 does not report a truncated body
+        raise TemporaryError(f"{url} ended early")
+
+
+class _ForwardReader:
+    """Reads ranges from a server without Range: it skips ahead in one answer, and starts over to go back."""
+
+    def __init__(self, origin: Origin, total: int) -> None:
+        self.origin = origin
+        self.is_needed = False
+        self._total = total
+        self._read: Fill | None = None
+        self._at = self._skipped = 0
+
+    def fill_at(self, offset: int, pace: Callable[[int], None]) -> Fill:
+        """As `Origin.fill_range`. `pace` is called with the size of each block that is skipped."""
+        if self._read is None or offset < self._at:
+            if self._skipped + offset > SKIPPED_COPIES_MAX * self._total:
+                raise NoRangeError(f"{self.origin.name} ignores Range")
+            self.origin.close()
+            self._read = None
+            response = self.origin.fetch_range(0, self._total, self._total)
+            self._read, self._at = self.origin.fill_from(response), 0
+        scratch = memoryview(bytearray(min(READ_BYTES, offset - self._at)))
+        while block := scratch[: offset - self._at]:
+            pace(len(block))
+            self._fill(block, lambda _: None)
+            self._skipped += len(block)
+        return self._fill
+
+    def _fill(self, view: memoryview, progressed: Callable[[int], None]) -> None:
+        read, self._read = self._read, None  # a failure leaves the position unknown
+        assert read is not None
+        read(view, progressed)
+        self._read, self._at = read, self._at + len(view)
+
+
+class _RunQueue:
+    """The runs that the lanes of one web seed fetch. At a server without Range the lanes take turns, in order."""
+
+    def __init__(self, forward: _ForwardReader | None) -> None:
+        self.wanted: queue.SimpleQueue[Run | None] = queue.SimpleQueue()
+        self.unwanted: set[Run] = set()
+        self.forward = forward
+        self._taking, self._turn = threading.Lock(), threading.Lock()
+
+    @contextmanager
+    def take(self) -> Iterator[tuple[Run | None, _ForwardReader | None]]:
+        """Waits for the next run. Yields the forward reader with it if the server needs one."""
+        with ExitStack() as stack:
+            with self._taking:
+                run = self.wanted.get()
+                forward = self.forward if self.forward is not None and self.forward.is_needed else None
+                if forward is not None:
+                    stack.enter_context(self._turn)
+            yield run, forward
+
+    def close(self) -> None:
+        """Closes the forward reader's connection."""
+        if self.forward is not None:
+            with self._turn:
+                self.forward.origin.close()
+
+
+class WebSeedReports(Struct, frozen=True):
+    """The callbacks of a web seed's threads: a `LaneReporter`, and one each for a run's start and failure."""
+
+    progress: LaneReporter
+    arriving: Callable[[int, int], None]
+    failed: Callable[[int, int, MegalfsError], None]
+
+
+class WebSeed:
+    """A plain HTTP server that has the whole blob of a pull, asked over a few connections."""
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        proxies: Mapping[str, str],
+        headers: Mapping[str, str],
+        sink: Sink,
+        reports: WebSeedReports,
+        limiter: Limiter,
+        is_beside_peers: bool = False,
+    ) -> None:
+        """
+        Args:
+            headers: sent only to this server.
+            is_beside_peers: also use a server without Range. Without peers, one plain stream reads it better.
+        """
+        is_growing = isinstance(sink.manifest, Growing)
+        forward = _ForwardReader(Origin(url, proxies=proxies, headers=headers), sink.manifest.size)
+        self._runs = _RunQueue(forward if is_beside_peers and not is_growing else None)
+        self._lanes = [
+            _Lane(Origin(url, proxies=proxies, headers=headers), self._runs, sink, reports, limiter)
+            for _ in range(GROWING_LANES if is_growing else LANES)
+        ]
+        for lane in self._lanes:
+            lane.start()
+
+    def fetch(self, run: Run) -> None:
+        """Queues a run."""
+        self._runs.unwanted.discard(run)
+        self._runs.wanted.put(run)
+
+    def cancel(self, run: Run) -> None:
+        """Cancels a queued run. No more of it is read."""
+        self._runs.unwanted.add(run)
+
+    def close(self) -> None:
+        """Aborts the connections. Queued and active runs either fail or are never reported."""
+        for lane in self._lanes:
+            lane.shut()
+            self._runs.wanted.put(None)
+
+
+class _Lane(threading.Thread):
+    """Fetches the runs of the queue over one connection, in order, into the sink of the pull."""
+
+    def __init__(
+        self,
+        origin: Origin,
+        runs: _RunQueue,
+        sink: Sink,
+        reports: WebSeedReports,
+        limiter: Limiter,
+    ) -> None:
+        super().__init__(name="megalfs-origin", daemon=True)
+        self._origin = origin
+        self._runs = runs
+        self._sink = sink
+        self._reports = reports
+        self._limiter = limiter
+        self._stopping = threading.Event()
+
+    def run(self) -> None:
+        buffer = GranuleBuffer()
+        receiver = Receiver(buffer, self._reports.progress)
+        try:
+            while not self._stopping.is_set():
+                with self._runs.take() as (run, forward):
+                    if run is None:
+                        return
+                    try:
+                        if run not in self._runs.unwanted:
+                            self._fetch(receiver, run, forward)
+                    except MegalfsError as error:
+                        self._origin.close()
+                        if (
+                            isinstance(error, NoRangeError)
+                            and forward is None
+                            and self._runs.forward is not None
+                        ):
+                            self._runs.forward.is_needed = True
+                            self._runs.wanted.put(run)
+                        elif run not in self._runs.unwanted:
+                            self._reports.failed(*run, error)
+        finally:
+            self._origin.close()
+            self._runs.close()
+            buffer.close()
+
+    def shut(self) -> None:
+        """Ends the lane from another thread. The caller must also queue a None, to wake an idle lane."""
+        self._stopping.set()
+        self._origin.cut()
+        if self._runs.forward is not None:
+            self._runs.forward.origin.cut()
+
+    def _fetch(self, receiver: Receiver, run: Run, forward: _ForwardReader | None) -> None:
+        manifest = self._sink.manifest
+        offset, size = manifest.parts.extent(*run)
+        self._reports.arriving(*run)
+
+        def pace(count: int) -> None:
+            if self._stopping.is_set() or run in self._runs.unwanted:
+                raise TemporaryError("the run was cancelled")
+            self._limiter.wait(count, self._stopping)
+
+        read = (
+            self._origin.fill_range(offset, size, manifest.size)
+            if forward is None
+            else forward.fill_at(offset, pace)
+        )
+
+        def fill(view: memoryview, progressed: Callable[[int], None]) -> None:
+            pace(len(view))
+            read(view, progressed)
+
+        if not receiver.receive(fill, self._sink, *run, has_proofs=False):
+            self._origin.close()

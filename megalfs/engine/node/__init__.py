@@ -1,0 +1,1 @@
+"""The running node: its port, its answers to peers, and its services."""

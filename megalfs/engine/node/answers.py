@@ -1,0 +1,170 @@
+"""Answers other nodes' requests about this node's files."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Set
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.disk.mounts import MountHangError
+from megalfs.engine.formats.ids import ManifestId, Oid
+from megalfs.engine.net.threads import for_asker, in_daemon_thread
+from megalfs.engine.node.record_questions import mark_of
+from megalfs.engine.protocol.names import SignedName
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.swarm.calls import Asker, Calls
+from megalfs.engine.swarm.questions import (
+    MARK_BYTES,
+    NEWS_BYTES_MAX,
+    READERS_MAX,
+    Held,
+    ManifestPart,
+    Meant,
+    NameUpdates,
+    Records,
+    WantedBlob,
+    WantedManifest,
+    WantedMeaning,
+    WantedName,
+    WantedNews,
+)
+from megalfs.engine.swarm.swarms import Swarms
+from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
+
+if TYPE_CHECKING:
+    from megalfs.hub.cache.found import FoundModels
+
+PART_BYTES = 512 << 10  # per manifest part; swarm messages wait behind one part at most
+HASHING_S = 2.0  # enough to hash a gigabyte or two
+# An answer waits this long for a file that is being hashed. Askers allow a little more (`plan.GATHER_S`).
+BRIEF_HASHING_S = 0.4
+REFRESH_S_MAX = 0.25  # the part of that time which a look at the caches may take
+
+
+class Answers:
+    """Handles the requests defined in `questions.py`."""
+
+    def __init__(
+        self,
+        store: Store,
+        swarms: Swarms,
+        *,
+        absence: Callable[[str, Oid | None], MegalfsError],
+        found_for: Callable[[NodeKey], FoundModels | None],
+        hashed: Callable[[Oid, float], Awaitable[bool]],
+        names_of: Callable[[str, NodeKey, Set[NodeKey], bool], list[SignedName]],
+        meaning_of: Callable[[str, NodeKey], Meant],
+        may_read: Callable[[NodeKey, Oid], bool],
+        readers_of: Callable[[Oid], Set[NodeKey] | None],
+    ) -> None:
+        """
+        Args:
+            found_for: the models on this disk, if a node may read them all.
+            absence, hashed, names_of, meaning_of, may_read, readers_of: see these methods of `PeerNode`.
+        """
+        self._store = store
+        self._swarms = swarms
+        self._absence = absence
+        self._found_for = found_for
+        self._refresh: asyncio.Task[set[Oid]] | None = None  # one at a time, since a disk may hang
+        self._refresh_due_at = 0.0
+        self._hashed = hashed
+        self._names_of = names_of
+        self._meaning_of = meaning_of
+        self._may_read = may_read
+        self._readers_of = readers_of
+
+    def serve(self, calls: Calls) -> None:
+        """Registers all handlers."""
+        calls.serve("offers", WantedBlob, self._offers)
+        calls.serve("manifest", WantedManifest, self._manifest)
+        calls.serve("names", WantedName, self._names)
+        calls.serve("news", WantedNews, self._news)
+        calls.serve("meaning", WantedMeaning, self._meaning)
+
+    def _check(self, asker: Asker, oid: Oid) -> None:
+        if not self._may_read(asker.key, oid):
+            raise self._absence(f"manifest of {oid}", None)
+
+    async def _offers(self, asker: Asker, wanted: WantedBlob) -> Held:
+        oid, now = Oid(wanted.oid), asyncio.get_running_loop().time
+        due_at = now() + BRIEF_HASHING_S
+        self._swarms.close_lost(oid)  # the asker would join it, fail, and turn to the origin
+        try:
+            held = await for_asker(self._held, asker, oid)
+        except NotFoundError:
+            if not await self._is_new(asker, oid):
+                raise
+            held = await for_asker(self._held, asker, oid)
+        if held.ready_s and await self._hashed(oid, max(0.0, due_at - now())):
+            held = await for_asker(self._held, asker, oid)
+        return held
+
+    async def _is_new(self, asker: Asker, oid: Oid) -> bool:
+        """Whether one of the Hub's clients has just downloaded a blob. False if the disk is slow."""
+        if (found := self._found_for(asker.key)) is None:
+            return False
+        now = asyncio.get_running_loop().time()
+        if (task := self._refresh) is None or task.done():
+            task = self._refresh = asyncio.create_task(in_daemon_thread(found.refresh))
+            self._refresh_due_at = now + REFRESH_S_MAX
+        await asyncio.wait({task}, timeout=max(0.0, self._refresh_due_at - now))
+        return task.done() and oid in task.result()
+
+    def _held(self, asker: Asker, oid: Oid) -> Held:
+        self._check(asker, oid)
+        held = self._swarms.offers(oid)
+        if held or self._store.holds(
+            oid, may_wait=False
+        ):  # `/v1/file` serves the whole blob even without a manifest
+            readers = self._readers_of(oid)
+            return Held(held, readers=None if readers is None else [key.raw for key in readers][:READERS_MAX])
+        absence = self._absence(f"manifest of {oid}", oid)
+        # A mount may hang for hours, so the asker must turn to its other sources.
+        if isinstance(absence, TemporaryError) and not isinstance(absence, MountHangError):
+            return Held([], HASHING_S)
+        raise absence
+
+    async def _manifest(self, asker: Asker, wanted: WantedManifest) -> ManifestPart:
+        manifest = await for_asker(self._find, asker, ManifestId(wanted.manifest), Oid(wanted.oid))
+        encoded = manifest.encode()
+        return ManifestPart(encoded[wanted.offset : wanted.offset + PART_BYTES], len(encoded))
+
+    def _find(self, asker: Asker, manifest_id: ManifestId, oid: Oid) -> Manifest:
+        self._check(asker, oid)
+        driver = self._swarms.driver(manifest_id)
+        with suppress(NotFoundError):
+            manifest = driver.manifest if driver is not None else self._store.load_manifest(manifest_id, oid)
+            if manifest.oid == oid:
+                return manifest
+        raise self._absence(f"manifest of {oid}", None)
+
+    async def _names(self, asker: Asker, wanted: WantedName) -> Records:
+        keys = {NodeKey(key) for key in wanted.keys}
+        found = await for_asker(self._names_of, wanted.name, asker.key, keys, wanted.is_any)
+        return Records([signed.encode() for signed in found[:NAMES_PER_ANSWER_MAX]])
+
+    async def _news(self, asker: Asker, wanted: WantedNews) -> NameUpdates:
+        return await for_asker(self._find_news, asker, wanted)
+
+    def _find_news(self, asker: Asker, wanted: WantedNews) -> NameUpdates:
+        keys = {NodeKey(key) for key in wanted.keys}
+        known = {wanted.known[at : at + MARK_BYTES] for at in range(0, len(wanted.known), MARK_BYTES)}
+        news, size = NameUpdates([], 0), 0
+        for number, name in enumerate(wanted.names):
+            for signed in self._names_of(name, asker.key, keys, wanted.is_any)[:NAMES_PER_ANSWER_MAX]:
+                record = signed.encode()
+                if mark_of(record) not in known:
+                    news.records.append((number, record))
+                    size += len(record)
+            news.count = number + 1
+            if size > NEWS_BYTES_MAX:
+                break
+        return news
+
+    async def _meaning(self, asker: Asker, wanted: WantedMeaning) -> Meant:
+        return await for_asker(self._meaning_of, wanted.digits, asker.key)

@@ -1,0 +1,42 @@
+"""A node's HTTP server. It uses aiohttp, and gets its connections from the node's listener (the front door).
+
+No other part of the node imports aiohttp, since the import takes 0.15 s. A pull that only peers connect to never loads
+it (`PeerNode.start`).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from megalfs.engine.node.front_door import HttpProtocol
+from megalfs.engine.node.http.routes import make_app
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+
+SHUTDOWN_S = 5.0
+
+
+class AioHttpServer:
+    """Answers the routes of one node."""
+
+    def __init__(self, node: PeerNode) -> None:
+        self._runner = web.AppRunner(
+            make_app(node),
+            access_log=None,
+            handle_signals=False,
+            shutdown_timeout=SHUTDOWN_S,
+            auto_decompress=False,  # a MB may inflate to a GB on the event loop; only git compresses requests
+        )
+
+    async def start(self) -> HttpProtocol:
+        """Starts serving, and returns the protocol factory for connections."""
+        await self._runner.setup()
+        assert self._runner.server is not None
+        return self._runner.server
+
+    async def close(self) -> None:
+        """Ends running requests, after `SHUTDOWN_S` at most."""
+        await self._runner.cleanup()

@@ -1,0 +1,684 @@
+"""The node: one process with a store, an HTTP port, peers, and the swarms it takes part in.
+
+It owns the event loop's long-lived parts and little else. The hub manages peers, `swarms.py` manages swarms,
+`engine/pull` runs each pull, and the announcer talks to trackers.
+
+A higher layer extends a node with a service, which has its own routes and starts and stops with the node.
+
+The node does not depend on git. An entry point passes in the services (an LFS server, the repository layer), so imports
+keep pointing inward.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import resource
+import secrets
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
+from functools import cached_property, partial
+from random import Random
+from typing import TYPE_CHECKING, Protocol
+
+from msgspec.structs import replace
+
+from megalfs.config import Settings
+from megalfs.engine.disk.files import exists
+from megalfs.engine.disk.mounts import MountHangError
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import ManifestId, Oid
+from megalfs.engine.net import reach, socks
+from megalfs.engine.net.lan import Neighbours
+from megalfs.engine.net.limiter import TierLimits
+from megalfs.engine.net.peer.certificates import ALPN_HTTP, server_context
+from megalfs.engine.net.peer.cluster import Cluster, read_secrets
+from megalfs.engine.net.peer.relayed import MEET, answer_meeting
+from megalfs.engine.net.peer.session import Session
+from megalfs.engine.net.sockets import SocketOptions, cannot_listen, reachable_host
+from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.net.web.http import HttpClient
+from megalfs.engine.node.answers import Answers
+from megalfs.engine.node.front_door import FrontDoor, HttpProtocol
+from megalfs.engine.node.http.guard import Guard, read_token_file
+from megalfs.engine.node.https import https_context
+from megalfs.engine.node.reached import Reached
+from megalfs.engine.node.record_questions import RecordQuestions
+from megalfs.engine.node.referrals import Referrer
+from megalfs.engine.node.relay import WAIT, Relay
+from megalfs.engine.node.watch import Watch
+from megalfs.engine.protocol.messages import Join, PeerAddress, Peers
+from megalfs.engine.protocol.names import SignedName
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.places import host_named_by
+from megalfs.engine.protocol.relaying import split_relayed
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.protocol.sources import place_of
+from megalfs.engine.protocol.topology import Labels
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import REPOS_NAME
+from megalfs.engine.store.state import FileState, state_of
+from megalfs.engine.swarm.announcer import Announcer
+from megalfs.engine.swarm.driver import SwarmDriver
+from megalfs.engine.swarm.last_answers import LastAnswers, places_of
+from megalfs.engine.swarm.peers import PeerHub, PeerHubOptions
+from megalfs.engine.swarm.questions import Meant
+from megalfs.engine.swarm.swarms import Swarms
+from megalfs.errors import (
+    BusyError,
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    TemporaryError,
+)
+from megalfs.keep.core.fleet import Trouble
+from megalfs.keep.core.keep import Keeping
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from aiohttp import web
+
+    from megalfs.engine.node.control import SeedOptions
+    from megalfs.git.repos.table import Repos
+    from megalfs.hub.cache.found import FoundModels
+
+log = logging.getLogger(__name__)
+
+BACKLOG = 512
+ALLOW_AGAIN_S = 30.0
+ASKERS_MAX = 8192  # sessions of a tracker: twice as many as the machines it shows (`keep/core/fleet.py`)
+# A pull checks its reachability only after this delay. Most pulls have ended by then.
+PULL_S = 2.0
+
+
+class HttpServer(Protocol):
+    """Serves the routes of one node. The code that starts the node supplies the factory."""
+
+    async def start(self) -> HttpProtocol:
+        """Starts serving, and returns the protocol factory for connections."""
+
+    async def close(self) -> None:
+        """Ends the requests in progress."""
+
+
+class PeerNode:
+    """A running node. Use `start` and `close`, or as an async context manager after `start`."""
+
+    def __init__(
+        self,
+        store: Store,
+        settings: Settings,
+        key: SigningKey,
+        *,
+        proxies: Mapping[str, str] | None = None,
+        services: Sequence[ServiceFactory] = (),
+        rng: Random | None = None,
+        is_tracker: bool = False,
+    ) -> None:
+        self.store = store
+        self.settings = settings
+        self.key = key
+        self.is_tracker = is_tracker
+        self.proxies: Mapping[str, str] = proxies or {}
+        reach.name(settings.sources.places)
+        self.cluster = _cluster_of(key.public, settings)
+        self.peer_http = HttpClient(private=key)
+        self._repos: Repos | None = None  # opened only once it has content
+        self.is_ready = False
+        self.is_draining = False
+        self.host = ""
+        self.port = 0
+        self.link_port = 0  # port of the peer-to-peer layer, if a service added one
+        self.keeping: Callable[[], Keeping] = Keeping  # replaced by the service that keeps names
+        self.troubles: dict[str, Trouble] = {}  # this machine's problems, for the cluster's operator
+        self.found: FoundModels | None = None  # models found on disk
+        self.seed_options: list[SeedOptions] = []  # from later `seed` commands; they outlast a reload
+        self.unpublish_count = 0  # when this changes, running HTTP downloads recheck their blob
+        self._hashing: dict[Oid, asyncio.Task[None]] = {}
+        self._loop = asyncio.get_running_loop()
+        self.limits = TierLimits(settings)
+        self.guard = self._make_guard()
+        labels = Labels(settings.host, settings.rack, settings.zone)
+        rng = rng or Random(secrets.randbits(64))  # noqa: S311 - schedules, not secrets
+        self.hub = self._make_hub(_hub_options(settings, labels, is_tracker=is_tracker))
+        self.watch = Watch(store, returned=lambda _: self.announcer.wake())
+        self.swarms = Swarms(
+            store, settings, self.hub, labels=labels, rng=rng, may_read=self.may_read, doubt=self.watch.wake
+        )
+        self.calls = self.hub.calls
+        self.record_questions = RecordQuestions(self.calls)
+        self.last_answers = LastAnswers(places_of(settings))
+        self._serve_answers()
+        self.announcer = Announcer(
+            store,
+            settings,
+            self.swarms,
+            self.hub,
+            is_tracker=is_tracker,
+            readable=self.readable,
+            last_answers=self.last_answers,
+        )
+        self.neighbours = Neighbours(self.hub.instance.hex())
+        self.relay = self._make_relay()
+        self.door = self._make_door()
+        self.hub.streams.handlers[MEET] = partial(
+            answer_meeting, take=self.door.take, port=lambda: self.link_port or self.port
+        )
+        self.reached = self._make_reached()
+        self.services = [make(self) for make in services]
+        self.peer_listeners: dict[ManifestId, Callable[[Sequence[PeerAddress]], None]] = {}
+        self._unmark: list[Callable[[], None]] = []
+        self._make_http: HttpServerFactory | None = None
+        self._http: HttpServer | None = None
+        self._starting: asyncio.Task[HttpProtocol] | None = None
+        self._secure: ssl.SSLContext | None = None
+        self._tasks = Tasks()
+        self.started_at = self._loop.time()
+
+    def _make_relay(self) -> Relay:
+        relay = Relay(self.key, is_open=self.settings.relay)
+        relay.knows.append(self.cluster.has)
+        self.hub.streams.handlers[WAIT] = relay.wait
+        return relay
+
+    def _serve_answers(self) -> None:
+        answers = Answers(
+            self.store,
+            self.swarms,
+            absence=self.absence,
+            found_for=lambda key: self.found if self.cluster.has(key) else None,
+            hashed=self.hashed,
+            names_of=lambda name, asker, keys, is_any: self.names_of(
+                name, asker=asker, keys=keys, is_any=is_any
+            ),
+            meaning_of=self.meaning_of,
+            may_read=self.may_read,
+            readers_of=self.readers_of,
+        )
+        answers.serve(self.calls)
+        Referrer(
+            self.hub,
+            self.swarms.labels,
+            is_on=self._refers,
+            known=self.known,
+            readable=self.readable,
+            readers_of=self.readers_of,
+        )
+
+    def _refers(self) -> bool:
+        """Whether this node names its leechers to each other. With a tracker, they are known there anyway."""
+        is_tracked = self.is_tracker or bool(self.settings.trackers)
+        return self.settings.discover or (is_tracked and not socks.server())
+
+    def _make_hub(self, options: PeerHubOptions) -> PeerHub:
+        return PeerHub(
+            self.key,
+            options,
+            limits=self.limits,
+            find_swarm=self._find_swarm,
+            open_swarm=self._open_swarm,
+            exchange=self._exchanged,
+            is_open=partial(self.may_read, None),
+            cluster=self.cluster,
+            is_allowed=self.guard.is_allowed_key,
+        )
+
+    def _make_guard(self) -> Guard:
+        settings = self.settings
+        return Guard(
+            self.store.root.token(),
+            settings.advertise.host if settings.advertise else "",
+            settings.allow_keys,
+            is_ours=self.cluster.has,
+            read_token=read_token_file(settings.read_token),
+            host_names=settings.host_names,
+        )
+
+    def _make_door(self) -> FrontDoor:
+        return FrontDoor(
+            node=self.hub.accept,
+            lane=self.hub.accept_lane,
+            http=self._http_protocol,
+            https=self._https_context,
+            node_http=lambda: server_context(self.key, ALPN_HTTP),
+            relay=self.relay,
+        )
+
+    def _make_reached(self) -> Reached:
+        reached = Reached(
+            self.hub, port=lambda: 0 if socks.server() else self.link_port or self.port, take=self.door.take
+        )
+        reached.candidates.append(self._relays)
+        reached.listeners.append(self._moved)
+        self.announcer.elsewhere = self._elsewhere
+        return reached
+
+    def _elsewhere(self, tracker: HostPort) -> tuple[HostPort, HostPort] | None:
+        """As `Announcer.elsewhere`."""
+        relayed = self.reached.known_at(tracker)
+        if relayed is None or self.settings.advertise is not None:
+            return None
+        return relayed, self.own_addresses()[0]
+
+    # --- lifecycle -----------------------------------------------------------------------------------
+
+    async def start(
+        self,
+        listen: HostPort,
+        *,
+        http: HttpServerFactory,
+        ports: range | None = None,
+        opened: socket.socket | None = None,
+        answers_at_once: bool = True,
+    ) -> None:
+        """Starts listening, on the socket `opened` if it is given.
+
+        With `ports`, the node uses the first free one, or any port if all are taken.
+
+        Args:
+            http: creates the HTTP server.
+            answers_at_once: False for a node that may end before any HTTP client connects. The HTTP server then
+                starts on the first HTTP connection, which waits for it.
+
+        Raises:
+            BusyError: the port is taken. See `cannot_listen` for other errors.
+        """
+        self._make_http = http
+        if self.settings.tls_cert:
+            await self._https_context()
+        listen = socks.listen_at(listen)
+        if opened is not None and socks.is_used_for(opened.getsockname()[0]):
+            socks.direct("a socket that listens beyond loopback")
+        sock = opened or _listen(listen, ports)
+        self.host, self.port = sock.getsockname()[:2]
+        self.hub.host, self.hub.port = self.host, 0 if socks.server() else self.port
+        self._unmark.append(reach.listening(self.port))
+        if answers_at_once or self.services:
+            await self._http_protocol()
+            server_context(self.key)  # cached, so that the first session does not wait for it
+        self._answer_at(sock, "" if opened else listen.host)
+        for service in self.services:
+            await service.start()
+        self.hub.start()
+        self._tasks.keep_running(self.swarms.close_idle)
+        self._tasks.keep_running(self.announcer.run)
+        self.reached.start(after_s=0.0 if answers_at_once else PULL_S)
+
+    def look_after_files(self) -> None:
+        """Starts rehashing files that change. Meant for a long-running node."""
+        self._tasks.keep_running(self.watch.run)
+
+    def follow_allow_keys(self) -> None:
+        """Gives the gated files that are already here the current `allow_keys`. Only for a root's own node."""
+
+        def apply() -> bool:
+            keys = self.settings.allow_keys
+            try:
+                if self._has_repos:
+                    self.repos.access.set_gated_readers(keys | {self.key.public})
+            except MegalfsError as error:
+                log.warning("cannot apply allow_keys to gated files: %s", error)
+                return self.store.root.is_read_only
+            return keys == self.settings.allow_keys  # else a reload came in between
+
+        async def again() -> None:
+            await asyncio.sleep(ALLOW_AGAIN_S)
+            if not await in_daemon_thread(apply):
+                self._tasks.start(again())
+
+        if not apply():
+            self._tasks.start(again())
+
+    def known(self, oids: Sequence[Oid]) -> tuple[set[Oid], set[Oid]]:
+        """Those of the blobs that are recorded, and those that are only found in a cache. Blocks."""
+        unknown = self.store.index.unknown(oids)
+        return set(oids) - unknown, set() if self.found is None else set(filter(self.found.has, unknown))
+
+    def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
+        """Whether a node may read a blob. Some blobs have an access list from their owner. Thread-safe."""
+        return bool(self.readable(key, [oid]))
+
+    def readable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
+        """Those of the blobs that a node may read, in their order. Thread-safe."""
+        found = None if self.cluster.has(key) else self.found
+        shared = [oid for oid in oids if found is None or not found.is_private(oid)]
+        return self.repos.access.readable(key, shared) if self._has_repos else shared
+
+    def readers_of(self, *oids: Oid) -> frozenset[NodeKey] | None:
+        """The keys that may read every restricted blob among these; None if all are public. Thread-safe."""
+        # A found file enters the table before it stops being private here, so the order matters.
+        found = self.found
+        has_found = found is not None and any(found.is_private(oid) and found.may_have(oid) for oid in oids)
+        listed = self.repos.access.readers_of(oids) if self._has_repos else None
+        # A receiver takes an empty list for public.
+        return frozenset({self.key.public}) if has_found or listed == frozenset() else listed
+
+    def restrict(self, *oids: Oid) -> None:
+        """Lets only us and `allow_keys` read password-protected blobs. Call before their first byte. Blocks."""
+        if oids:
+            new = self.store.index.unknown(oids)
+            self.repos.access.restrict_gated(oids, self.key.public, self.settings.allow_keys, new=new)
+
+    def open_up(self, *oids: Oid) -> None:
+        """Makes blobs public, because the same bytes were available without a password. Blocks."""
+        if closed := set(oids).difference(self.readable(None, oids)):
+            self.repos.access.set_readers_of_all(closed, ())
+
+    def give_out(self, oids: Iterable[Oid]) -> None:
+        """Lets all peers read the local files of a public Hub model, once the user loads it. Blocks."""
+        if self.found is not None and self.found.share(oids, self.open_up):
+            self.announcer.wake()
+
+    def _is_being_hashed(self, oid: Oid) -> bool:
+        """Whether a blob belongs to a model found on disk. The first request starts hashing it."""
+        if self.found is None or not self.found.has(oid):
+            return False
+        self._loop.call_soon_threadsafe(self._start_hashing, oid)
+        return True
+
+    def _start_hashing(self, oid: Oid) -> None:
+        if oid not in self._hashing:
+            self._hashing[oid] = self._tasks.start(self._take_up(oid))
+
+    async def hashed(self, oid: Oid, timeout_s: float) -> bool:
+        """Waits while a found file is being hashed. Returns False if that takes too long."""
+        if (task := self._hashing.get(oid)) is not None:
+            await asyncio.wait({task}, timeout=timeout_s)
+        return task is None or task.done()
+
+    async def _take_up(self, oid: Oid) -> None:
+        assert self.found is not None
+        try:
+            if await in_daemon_thread(self.found.take_up, oid):
+                self.announcer.wake()
+        except MegalfsError as error:
+            log.warning("cannot hash the model file %s: %s", oid, error)
+        finally:
+            del self._hashing[oid]
+
+    def inherit_readers(self, readers: Iterable[NodeKey], *oids: Oid) -> None:
+        """Adopts the sender's access list for incoming blobs, unless they are public or were already here. Blocks."""
+        if (found := self.found) is not None:
+            here = {oid for oid in oids if found.is_private(oid) and found.has(oid)}
+            oids = tuple(oid for oid in oids if oid not in here and not found.is_public(oid))
+        if new := {oid for oid in oids if not self.store.holds(oid, may_wait=False)}:
+            self.repos.access.inherit(new, self.key.public, readers)
+
+    @cached_property
+    def _repos_path(self) -> Path:
+        return self.store.root.host / REPOS_NAME
+
+    @property
+    def _has_repos(self) -> bool:
+        return self._repos is not None or exists(self._repos_path)
+
+    @property
+    def repos(self) -> Repos:
+        """The repositories and access lists, opened on first use."""
+        if self._repos is None:
+            from megalfs.git.repos.table import Repos  # most pulls need none of its many modules
+
+            self._repos = Repos(self.store.root, is_ours=self.cluster.has)
+        return self._repos
+
+    def absence(self, what: str, oid: Oid | None = None) -> MegalfsError:
+        """The error for a missing `what`: TemporaryError if it is expected soon, else NotFoundError. Thread-safe.
+
+        Args:
+            oid: the blob whose file could not be opened, if any.
+        """
+        if not self.is_ready:
+            return TemporaryError(f"no {what} here yet: this node is not ready")
+        blob = self.store.find(oid) if oid is not None else None
+        is_lost = blob is None or state_of(blob) not in {FileState.WHOLE, FileState.SUSPECT}
+        if oid is not None and is_lost and self._is_being_hashed(oid):  # also if another model has lost it
+            return TemporaryError(f"no {what} here yet: its file is being hashed")
+        if blob is not None and is_lost and self.store.hangs(blob.oid):
+            return MountHangError(f"no {what} here now: its disk does not answer")
+        if blob is not None and self.watch.expects(blob):
+            return TemporaryError(f"no {what} here yet: its file changed and is being checked")
+        return NotFoundError(f"no {what} here")
+
+    def listen_too(self, listen: HostPort, *, flag: str) -> HostPort:
+        """Serves the same protocols on another port, and returns its address.
+
+        Raises:
+            BusyError: the port is taken. See `cannot_listen` for other errors.
+        """
+        sock = _listen(listen, None, flag=flag)
+        opened = HostPort(*sock.getsockname()[:2])
+        if socks.server():
+            # An onion service may forward to this port. Its clients come from loopback, but are untrusted.
+            self.door.for_guests.add(sock)
+        self._answer_at(sock, listen.host)
+        self._unmark.append(reach.listening(opened.port))
+        return opened
+
+    def _answer_at(self, sock: socket.socket, host: str) -> None:
+        """Accepts on a socket. If `host` is the wildcard, also listens on that port for IPv6-only clients."""
+        self.door.listen(sock)
+        if host == "0.0.0.0" and (also := _listen_ipv6(sock.getsockname()[1])) is not None:  # noqa: S104 - compared
+            self.door.listen(also)
+
+    async def _http_protocol(self) -> HttpProtocol:
+        """Returns the protocol factory for HTTP connections. Starts the server on first use."""
+        if self._starting is None:
+            self._starting = asyncio.create_task(self._start_http())
+        return await asyncio.shield(self._starting)
+
+    async def _start_http(self) -> HttpProtocol:
+        assert self._make_http is not None
+        self._http = await self._make_http(self)
+        return await self._http.start()
+
+    async def _https_context(self) -> ssl.SSLContext:
+        if self._secure is None:
+            self._secure = await asyncio.to_thread(https_context, self.settings, self.store.root.host)
+        return self._secure
+
+    async def close(self) -> None:
+        """Stops answering, ends every swarm and session; what is being sent right now is cut off."""
+        self.is_draining = True
+        self.is_ready = False
+        await self._tasks.close()
+        await self.reached.close()
+        for service in reversed(self.services):
+            await service.close()
+        await self.neighbours.close()
+        await self.announcer.leave()
+        self.swarms.close()
+        await self.hub.close()
+        await self.relay.close()
+        await self.door.close()
+        while self._unmark:  # a second call must not remove the mark of the port's next owner
+            self._unmark.pop()()
+        if self._starting is not None:
+            await asyncio.gather(self._starting, return_exceptions=True)
+        if self._http is not None:
+            await self._http.close()
+        await self.door.abort_http()
+        if self._repos is not None:
+            self._repos.close()
+
+    # --- names -----------------------------------------------------------------------------------------
+
+    def names_of(
+        self,
+        name: str,
+        *,
+        asker: NodeKey | None,
+        keys: Set[NodeKey] = frozenset(),
+        is_any: bool = False,
+    ) -> list[SignedName]:
+        """Returns this node's own record of a name, and the records of trusted keys. Blocks.
+
+        Args:
+            asker: gets only records of blobs that it may read.
+            keys: also return the records of these keys that were announced to this tracker.
+            is_any: also return some announced records of any other key.
+        """
+        own = {self.key.public, *self.settings.trusted_keys}
+        local = [signed for key in sorted(own) if (signed := self.store.name(key, name)) is not None]
+        if not self.cluster.has(asker):
+            local = self.announcer.shareable(local)
+        announced = (
+            self.announcer.names(name, keys=keys, is_any=is_any, asker=asker) if keys or is_any else []
+        )
+        stored = {signed.key: signed.record.seq for signed in local}
+        newer = [signed for signed in announced if signed.record.seq > stored.get(signed.key, -1)]
+        newer.sort(key=lambda signed: signed.record.seq)  # a name may be in the public and the private table
+        found = {signed.key: signed for signed in local + newer}.values()
+        return [signed for signed in found if self.may_read(asker, signed.record.oid)]
+
+    def meaning_of(self, digits: str, asker: NodeKey | None) -> Meant:
+        """Returns the blob whose oid starts with `digits`, and its local file name. Blocks.
+
+        Raises:
+            NotFoundError: no blob that `asker` may read matches, or several do.
+        """
+        found = self.readable(asker, self.store.index.oids(digits.lower()))
+        blob = self.store.find(found[0]) if len(found) == 1 else None
+        if blob is None:
+            raise NotFoundError(f"{len(found) or 'no'} blobs begin with {digits} here")
+        paths = [*blob.directories, *(place.path for place in blob.places)]
+        name = paths[0].name if paths else str(blob.oid)
+        return Meant(str(blob.oid), name, "tree" if blob.directories else "blob")
+
+    def own_addresses(self) -> tuple[HostPort, ...]:
+        """This node's known addresses, nearest first. Empty before it listens."""
+        if self.settings.advertise is not None:
+            return (self.settings.advertise,)
+        if socks.server():
+            return self.reached.relayed
+        if not self.port:
+            return ()
+        return tuple(dict.fromkeys([HostPort(reachable_host(self.host), self.port), *self.reached.addresses]))
+
+    def _relays(self) -> Iterable[tuple[HostPort, None]]:
+        """Nodes that can test our reachability: trackers, and the relays of peers that we dialled."""
+        yield from ((place_of(tracker), None) for tracker in self.settings.trackers)
+        for session in list(self.hub.sessions.values()):
+            for address in session.dialled:
+                if waiting := split_relayed(HostPort(*address)):
+                    yield waiting[0], None
+
+    def _moved(self) -> None:
+        """Notifies trackers and peers that our addresses have changed."""
+        self.hub.relayed = self.reached.relayed
+        self.announcer.wake()
+        for driver in self.swarms.drivers():
+            driver.tell_relays(driver.sessions())
+
+    # --- figures -----------------------------------------------------------------------------------------
+
+    def now(self) -> float:
+        """The loop's clock, in seconds."""
+        return self._loop.time()
+
+    # --- peers ---------------------------------------------------------------------------------------
+
+    def _find_swarm(self, manifest_id: ManifestId) -> SwarmDriver | None:
+        return self.swarms.driver(manifest_id)
+
+    def _open_swarm(self, key: NodeKey, join: Join) -> SwarmDriver | None:
+        """The swarm that a peer wants to take part in, if it may."""
+        driver = self.swarms.driver(join.manifest)
+        if driver is None:
+            return self.swarms.open(join) if self.may_read(key, join.oid) and not self.is_draining else None
+        if join.oid != driver.manifest.oid:
+            return None
+        may_read = self.may_read(key, join.oid)
+        return driver if driver.admit(key, may_read=may_read, is_complete=join.is_seeder) else None
+
+    def _exchanged(self, session: Session, message: Peers) -> None:
+        own = [peer for peer in message.peers if peer.instance == session.hello.instance]
+        if own and (driver := self.swarms.driver(message.manifest)) is not None:
+            driver.update_addresses(session, own)
+        listener = self.peer_listeners.get(message.manifest)
+        if listener is not None and self.settings.discover:
+            others = [peer for peer in message.peers if peer.instance != self.hub.instance]
+            listener([replace(peer, host=host_named_by(session.host, peer.host)) for peer in others])
+
+
+def _hub_options(settings: Settings, labels: Labels, *, is_tracker: bool) -> PeerHubOptions:
+    return PeerHubOptions(
+        str(settings.advertise) if settings.advertise else "",
+        labels,
+        settings.connections_max,
+        min(ASKERS_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2) if is_tracker else 0,
+        SocketOptions(settings.congestion),
+        settings.plain_networks,
+    )
+
+
+def _cluster_of(own: NodeKey, settings: Settings) -> Cluster:
+    known: tuple[bytes, ...] = ()
+    with suppress(NotAuthorisedError):  # a user of a cluster machine is not a cluster member
+        known = read_secrets(settings.cluster_secret)
+    return Cluster(own, known, trusted=settings.trusted_keys)
+
+
+def _listen(listen: HostPort, ports: range | None, *, flag: str = "--listen") -> socket.socket:
+    """A listening socket on a named port, or on the first free one of a range."""
+    family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
+    for port in [*ports, 0] if ports is not None else [listen.port]:
+        sock = socket.socket(family, socket.SOCK_STREAM)
+        if port:
+            # Not for port 0: two processes that ask at once may be given one port, and the second cannot listen.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6 and listen.host == "::":
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        try:
+            sock.bind((listen.host, port))
+            sock.listen(BACKLOG)
+        except (OSError, UnicodeError) as error:  # UnicodeError: IDNA cannot encode the host name
+            sock.close()
+            if ports is None or port == 0:
+                raise cannot_listen(listen, error, flag=flag) from error
+            continue
+        # Accepted connections inherit the option. Without it, they would block the port for a minute after their end.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setblocking(False)
+        return sock
+    raise BusyError(f"no free port on {listen.host}")
+
+
+def _listen_ipv6(port: int) -> socket.socket | None:
+    """Listens on the same port for IPv6-only clients. Returns None if this machine has no IPv6."""
+    with suppress(OSError):
+        sock = socket.socket(socket.AF_INET6, socket.SOCK_STREAM)
+        try:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.bind(("::", port))
+            sock.listen(BACKLOG)
+            sock.setblocking(False)
+        except OSError:
+            sock.close()
+            raise
+        return sock
+    return None
+
+
+class Service(Protocol):
+    """An extension of a node.
+
+    It is created before the node listens, started once the port is known, and closed before the peer sessions.
+    """
+
+    def routes(self) -> Sequence[web.AbstractRouteDef]:
+        """Routes beside the node's own; the guard runs before them too."""
+
+    async def start(self) -> None:
+        """The node listens now."""
+
+    async def close(self) -> None:
+        """The node is about to stop."""
+
+
+ServiceFactory = Callable[[PeerNode], Service]
+HttpServerFactory = Callable[[PeerNode], Awaitable[HttpServer]]

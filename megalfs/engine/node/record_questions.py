@@ -1,0 +1,165 @@
+"""Requests name records from nodes. Concurrent lookups at one node are batched into one request.
+
+Without batching, a machine that keeps 2,000 names or a tracker of 1,000 machines would do little else. Known records
+are not sent again. Versions up to b3f75ce do not support the batched request, and get one request per name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from hashlib import sha256
+
+from msgspec import Struct, field
+
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
+from megalfs.engine.swarm.calls import Calls
+from megalfs.engine.swarm.questions import (
+    MARK_BYTES,
+    MARKS_MAX,
+    NAMES_PER_QUESTION_MAX,
+    NameUpdates,
+    Records,
+    WantedName,
+    WantedNews,
+)
+from megalfs.errors import MegalfsError, NotFoundError
+
+ASKED_ALONE_MAX = 16  # a node allows 64 open calls per peer, and other calls need some of them
+LATE_S = 30.0  # the next poll gets an answer that came too late for the last one, up to this age
+OLDER_S = 600.0  # try batching again after this time, since an old node may have been upgraded
+
+
+def mark_of(record: bytes) -> bytes:
+    """The short hash that identifies a known record."""
+    return sha256(record).digest()[:MARK_BYTES]
+
+
+class _PendingName(Struct, eq=False):
+    name: str
+    known: Collection[bytes]
+    answer: asyncio.Future[list[bytes]]
+
+
+class _Place(Struct, eq=False):
+    """The queue of lookups for one remote node."""
+
+    pending: list[_PendingName] = field(default_factory=list)
+    # The answers that no caller awaited: by name, with their time of arrival.
+    late: dict[str, tuple[float, list[bytes]]] = field(default_factory=dict)
+    is_busy: bool = False
+    older_until: float = 0.0
+    alone: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(ASKED_ALONE_MAX))
+
+
+class RecordQuestions:
+    """Batches one node's name lookups. All names in a batch have the same `keys` (see `WantedName`)."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+        self._loop = asyncio.get_running_loop()
+        self._places: dict[tuple[HostPort, bool, frozenset[NodeKey]], _Place] = {}
+        self._tasks = Tasks()
+
+    async def ask(
+        self,
+        place: HostPort,
+        name: str,
+        *,
+        keys: frozenset[NodeKey],
+        is_any: bool,
+        known: Collection[bytes] = (),
+    ) -> list[bytes]:
+        """The records of a name at one node; those in `known` may be left out.
+
+        Raises:
+            MegalfsError: as `Calls.ask`.
+        """
+        asked = self._places.setdefault((place, is_any, keys), _Place())
+        if (late := asked.late.pop(name, None)) and self._loop.time() < late[0] + LATE_S:
+            return late[1]
+        asked_name = _PendingName(name, known, self._loop.create_future())
+        asked.pending.append(asked_name)
+        if not asked.is_busy:
+            asked.is_busy = True
+            self._tasks.start(self._ask_all(place, asked, keys, is_any=is_any))
+        return await asked_name.answer
+
+    async def close(self) -> None:
+        """Cancels all lookups."""
+        await self._tasks.close()
+
+    async def _ask_all(
+        self, place: HostPort, asked: _Place, keys: frozenset[NodeKey], *, is_any: bool
+    ) -> None:
+        raw_keys = [key.raw for key in sorted(keys)[:NAMES_PER_ANSWER_MAX]]
+        try:
+            while asked.pending:
+                await asyncio.sleep(0)  # lets concurrent lookups join this batch
+                # Callers give up on a silent node. Their lookups would pile up faster than they time out.
+                asked.pending = [each for each in asked.pending if not each.answer.done()]
+                now, asked.pending = (
+                    asked.pending[:NAMES_PER_QUESTION_MAX],
+                    asked.pending[NAMES_PER_QUESTION_MAX:],
+                )
+                if len(now) > 1 and self._loop.time() >= asked.older_until:
+                    now = await self._ask_together(place, asked, now, raw_keys, is_any=is_any)
+                await asyncio.gather(
+                    *(self._ask_alone(place, asked, each, raw_keys, is_any=is_any) for each in now)
+                )
+        finally:
+            asked.is_busy = False
+            for asked_name in asked.pending:
+                asked_name.answer.cancel()
+            asked.pending = []
+
+    async def _ask_together(
+        self, place: HostPort, asked: _Place, pending: list[_PendingName], keys: list[bytes], *, is_any: bool
+    ) -> list[_PendingName]:
+        """Sends batched requests. Returns the names that must be requested individually."""
+        while pending:
+            known = b"".join(mark_of(record) for asked_name in pending for record in asked_name.known)
+            wanted = WantedNews(
+                [asked_name.name for asked_name in pending], known[: MARKS_MAX * MARK_BYTES], keys, is_any
+            )
+            try:
+                news = await self._calls.ask(place, "news", wanted, NameUpdates)
+            except NotFoundError:
+                asked.older_until = self._loop.time() + OLDER_S
+                return pending
+            except MegalfsError as error:
+                for asked_name in pending:
+                    self._settle(asked, asked_name, error)
+                return []
+            count = min(max(news.count, 1), len(pending))
+            found: dict[int, list[bytes]] = {}
+            for number, record in news.records:
+                found.setdefault(number, []).append(record)
+            for number, asked_name in enumerate(pending[:count]):
+                self._settle(asked, asked_name, found.get(number, []))
+            pending = pending[count:]
+        return []
+
+    async def _ask_alone(
+        self, place: HostPort, asked: _Place, asked_name: _PendingName, keys: list[bytes], *, is_any: bool
+    ) -> None:
+        async with asked.alone:
+            wanted = WantedName(asked_name.name, keys, is_any)
+            try:
+                self._settle(
+                    asked, asked_name, (await self._calls.ask(place, "names", wanted, Records)).records
+                )
+            except MegalfsError as error:
+                self._settle(asked, asked_name, error)
+
+    def _settle(self, asked: _Place, asked_name: _PendingName, result: list[bytes] | MegalfsError) -> None:
+        if isinstance(result, MegalfsError):
+            if not asked_name.answer.done():
+                asked_name.answer.set_exception(result)
+        elif asked_name.answer.done():  # the caller no longer waits
+            asked.late[asked_name.name] = self._loop.time(), result
+        else:
+            asked_name.answer.set_result(result)

@@ -1,0 +1,80 @@
+"""Answers `referrals`: tells a leecher which other leechers have asked for the same small blobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence, Set
+
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.session import Session
+from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.referrals import ReferralTable
+from megalfs.engine.protocol.topology import Labels, Tier, tier_between
+from megalfs.engine.swarm.calls import Asker
+from megalfs.engine.swarm.peers import PeerHub
+from megalfs.engine.swarm.questions import Referrals, WantedReferrals
+from megalfs.errors import NotFoundError
+
+
+class Referrer:
+    """One for each node. Owned by the event loop. A leecher counts while it has a session."""
+
+    def __init__(
+        self,
+        hub: PeerHub,
+        labels: Labels,
+        *,
+        is_on: Callable[[], bool],
+        known: Callable[[Sequence[Oid]], tuple[Set[Oid], Set[Oid]]],
+        readable: Callable[[NodeKey, Sequence[Oid]], list[Oid]],
+        readers_of: Callable[..., Set[NodeKey] | None],
+    ) -> None:
+        """
+        Args:
+            is_on: whether the settings let this node introduce peers to each other.
+            known, readable, readers_of: see these methods of `PeerNode`.
+        """
+        self._hub = hub
+        self._labels = labels
+        self._is_on = is_on
+        self._known = known
+        self._readable = readable
+        self._readers_of = readers_of
+        self._table: ReferralTable[int] = ReferralTable()  # leechers are session ids
+        hub.calls.serve("referrals", WantedReferrals, self._answer)
+
+    async def _answer(self, asker: Asker, wanted: WantedReferrals) -> Referrals:
+        oids, is_public = await for_asker(self._offered, asker.key, list(map(Oid, wanted.oids)))
+        sessions, identity = self._hub.sessions, (asker.key, asker.instance)
+        own = next((each for each in sessions.values() if (each.key, each.hello.instance) == identity), None)
+        if own is None or not self._is_on():
+            raise NotFoundError("no referrals here")
+        raw, sources = [oid.raw for oid in oids], self._sources(own, set(wanted.avoided))
+        found = self._table.refer(own.id, raw, sources, shares=wanted.shares, direct_max=wanted.direct_max)
+        addresses = {each: _address_of(sessions[each]) for each in set(found) if each is not None}
+        by_oid = {oid: addresses[each] for oid, each in zip(raw, found, strict=False) if each is not None}
+        return Referrals([by_oid.get(oid, "") for oid in wanted.oids], is_public and bool(by_oid))
+
+    def _offered(self, key: NodeKey, oids: Sequence[Oid]) -> tuple[list[Oid], bool]:
+        """The blobs that this node would send to a key, and whether they are all public. Blocks."""
+        recorded, found = self._known(oids)
+        known = [oid for oid in oids if oid in recorded or oid in found]
+        if self._readers_of(*known) is None:
+            return known, True
+        return self._readable(key, known), False
+
+    def _sources(self, asker: Session, avoided: Set[str]) -> dict[int, Tier]:
+        """The peers that the asker can dial, and that are no further from it than this node."""
+        labels = asker.hello.labels
+        tier_max = tier_between(labels, self._labels)
+        return {
+            each.id: tier
+            for each in self._hub.sessions.values()
+            if each.addresses
+            and (tier := tier_between(labels, each.hello.labels)) <= tier_max
+            and not (avoided and _address_of(each) in avoided)
+        }
+
+
+def _address_of(session: Session) -> str:
+    return str(session.addresses[0])

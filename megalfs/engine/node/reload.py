@@ -1,0 +1,73 @@
+"""Reloads the settings of a running node.
+
+All parts of a node share one `Settings` object, so it is changed in place. Only values derived from it at startup are
+rebuilt here. Settings that cannot change are logged, and keep their values until the next start.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from msgspec.structs import force_setattr
+
+from megalfs.config import KEYS, Settings
+from megalfs.engine.net import reach
+from megalfs.engine.node.http.guard import read_token_file
+from megalfs.engine.swarm.events import tell
+from megalfs.engine.swarm.last_answers import places_of
+from megalfs.errors import MegalfsError
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+
+log = logging.getLogger(__name__)
+
+LIMITS = tuple(name for name in KEYS if name.startswith("limit_"))
+CHANGEABLE = frozenset(
+    {
+        "keep", "keep_quota", "keep_grace", "keep_versions", "keep_hook", "trusted_keys", "trackers", "peers",
+        "origins", "allow_keys", "host_names", "read_token", *LIMITS,
+    }
+)  # fmt: skip
+
+
+def reload(node: PeerNode, read: Callable[[], Settings]) -> None:
+    """Applies the settings that `read` returns. Invalid settings change nothing."""
+    try:
+        new = read()
+        changed, left = apply(node, new)
+    except MegalfsError as error:
+        log.warning("the settings stay as they were: %s", error.line)
+        return
+    text = f"settings: {', '.join(changed) or 'nothing'} changed"
+    tell("reloaded", text, changed=" ".join(changed))
+    if left:
+        log.warning("settings that need a restart: %s", ", ".join(left))
+
+
+def apply(node: PeerNode, new: Settings) -> tuple[list[str], list[str]]:
+    """Returns the settings that changed, and those that need a restart.
+
+    Raises:
+        ConfigError: a file named in the settings cannot be read. Nothing has changed.
+    """
+    settings = node.settings
+    differ = [name for name in KEYS if getattr(settings, name) != getattr(new, name)]
+    changed = [name for name in differ if name in CHANGEABLE]
+    word = read_token_file(new.read_token)
+    for name in changed:
+        force_setattr(settings, name, getattr(new, name))
+    force_setattr(node.guard, "read_token", word)
+    force_setattr(node.guard, "allow_keys", settings.allow_keys)
+    force_setattr(node.guard, "host_names", settings.host_names)
+    reach.name(settings.sources.places)
+    node.cluster.trusted = settings.trusted_keys
+    node.limits.change(settings)
+    node.last_answers.follow(places_of(settings))
+    if "allow_keys" in changed:
+        node.hub.close_unauthorised()
+        node.follow_allow_keys()
+    node.announcer.wake()
+    return changed, [name for name in differ if name not in CHANGEABLE]

@@ -1,0 +1,44 @@
+"""Checks that other machines can reach this node through its trackers, before a link or a code is printed."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING
+
+from megalfs.engine.protocol.sources import place_of
+from megalfs.engine.swarm.asking import ask_all
+from megalfs.engine.swarm.calls import OwnNodeError
+from megalfs.errors import MegalfsError, TemporaryError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from megalfs.engine.node.node import PeerNode
+
+CHECK_S_MAX = 15.0  # a relay first tries for some seconds to dial the node
+
+
+async def tracker_warnings(node: PeerNode, trackers: Sequence[str]) -> list[str]:
+    """One line for each tracker that does not answer, or that neither reaches this node nor relays for it."""
+    checks = await ask_all(node.hub, trackers, partial(_check, node), is_enough=lambda line: line is None)
+    return [
+        f"the tracker {tracker} does not answer: {result}" if isinstance(result, MegalfsError) else result
+        for tracker, result in checks.items()
+        if result is not None
+    ]
+
+
+async def _check(node: PeerNode, tracker: str) -> str | None:
+    place = place_of(tracker)
+    try:
+        async with asyncio.timeout(CHECK_S_MAX):
+            await node.hub.connect(place.host, place.port)
+            await node.reached.settle_with(place)
+    except OwnNodeError:
+        return None
+    except TimeoutError as error:
+        raise TemporaryError("timed out") from error
+    if node.reached.is_confirmed or node.settings.advertise is not None:
+        return None
+    return f"the tracker {tracker} cannot reach this machine and does not relay; it needs relay = true"

@@ -1,0 +1,59 @@
+"""Detects twins: other machines with this node's key, such as disk clones or restored backups.
+
+Trackers would treat twins as one machine, and either could sign what the other publishes. So each node announces an id
+derived from its key, as it announces a file. It periodically asks which other nodes announce that id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from megalfs.engine.formats.ids import Oid
+from megalfs.errors import MegalfsError
+from megalfs.keep.core.fleet import Trouble
+
+if TYPE_CHECKING:
+    from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.protocol.node_key import NodeKey
+
+log = logging.getLogger(__name__)
+
+LOOK_S = 300.0
+FIRST_S = 5.0  # by then the trackers have our announcement, and the twin sees us too
+TROUBLE = "twin"
+
+
+def id_of(key: NodeKey) -> Oid:
+    """The id that nodes with this key announce to trackers."""
+    return Oid(hashlib.sha256(b"megalfs:key:v1\0" + key.raw).digest())
+
+
+async def find_twin(node: PeerNode) -> HostPort | None:
+    """Where another machine answers with the key of this node, as far as the trackers know."""
+    key = node.key.public
+    for place in await node.announcer.listed_peers(node.settings.trackers, [id_of(key)]):
+        with suppress(MegalfsError):
+            if (await node.hub.connect(place.host, place.port)).key == key:
+                return place
+    return None
+
+
+async def watch_twins(node: PeerNode) -> None:
+    """Reports a twin for as long as it exists. Both machines do so, which warns the operators of both."""
+    node.announcer.also.add(id_of(node.key.public))
+    await asyncio.sleep(FIRST_S)
+    while True:
+        twin = await find_twin(node)
+        if twin is None:
+            node.troubles.pop(TROUBLE, None)
+        elif TROUBLE not in node.troubles:
+            text = f"{twin} has the same key as this machine, such as a copy of its disk"
+            hint = "megalfs auth renew on one of them, and start its node again"
+            node.troubles[TROUBLE] = Trouble(text, hint, is_bad=True)
+            log.warning("%s: %s", text, hint)
+        await asyncio.sleep(LOOK_S)

@@ -1,0 +1,96 @@
+"""`publish --to`: uploads published blobs to a bucket, so that a cluster can start when no node is up."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
+from megalfs.engine.net.threads import StopSignal
+from megalfs.engine.net.web.s3 import Bucket
+
+if TYPE_CHECKING:
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.protocol.link import Kind
+    from megalfs.engine.protocol.names import SignedName
+    from megalfs.engine.store.blobs import Store
+
+OBJECTS_AT_ONCE = 8
+
+
+class Filled(Struct):
+    """The uploaded objects and bytes, excluding those that the bucket already had."""
+
+    files: int = 0
+    bytes: int = 0
+
+
+def fill(
+    url: str, store: Store, oid: Oid, kind: Kind, *, name: SignedName | None, reached: Callable[[int], None]
+) -> Filled:
+    """Uploads a blob, or a tree with its files, and skips objects that the bucket has.
+
+    The name is uploaded last, so it never points to a missing blob.
+
+    Args:
+        reached: called with byte counts as the upload advances, including skipped objects.
+
+    Raises:
+        StoreError: a file has changed since it was published.
+        MegalfsError: the bucket did not accept the upload.
+    """
+    bucket, stop = Bucket(url), StopSignal()
+    done, counting = Filled(), threading.Lock()
+
+    def count(more: int) -> None:
+        stop.go_on()
+        with counting:
+            reached(more)
+
+    def send(oid: Oid, size: int) -> None:
+        stop.go_on()
+        if bucket.has(oid, size):
+            count(size)
+            return
+        manifest = store.encoded_manifest(store.manifests(oid)[0], oid)
+        with store.open(oid) as opened:
+            bucket.put(oid, size, opened.path, manifest, reached=_steps(count))
+        with counting:
+            done.files, done.bytes = done.files + 1, done.bytes + size
+
+    blob = store.find(oid)
+    assert blob is not None
+    with ThreadPoolExecutor(OBJECTS_AT_ONCE, thread_name_prefix="megalfs-send") as pool:
+        try:
+            list(pool.map(lambda each: send(*each), _files_of(store, oid, kind).items()))
+        except BaseException:
+            stop.set()
+            raise
+    send(oid, blob.size)
+    if name is not None:
+        bucket.put_name(name)
+    return done
+
+
+def _files_of(store: Store, oid: Oid, kind: Kind) -> dict[Oid, int]:
+    """The files that a tree names, with their sizes."""
+    if kind == "blob":
+        return {}
+    tree = Tree.decode(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX))
+    return {entry.oid: entry.size for entry in tree.entries}
+
+
+def _steps(reached: Callable[[int], None]) -> Callable[[int], None]:
+    """Returns a callback that turns one file's running byte total into increments for `reached`."""
+    before = 0
+
+    def step(count: int) -> None:
+        nonlocal before
+        reached(count - before)
+        before = count
+
+    return step

@@ -1,0 +1,362 @@
+"""Publishes a file or a directory and returns its link. Needs no event loop and no network.
+
+A directory becomes a tree blob beside the blobs of its files, so a sharded model is one name and one link.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence, Set
+from contextlib import closing, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from megalfs.engine.disk.files import exists, map_os_errors
+from megalfs.engine.disk.nfs import refreshed
+from megalfs.engine.disk.stamp import ChangedError, Stamp
+from megalfs.engine.disk.writers import StillWrittenError, check_not_written
+from megalfs.engine.formats.ids import ManifestId, Oid
+from megalfs.engine.protocol.link import Link
+from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.engine.publish.ignore import exclude_rules, is_ignored
+from megalfs.engine.publish.ingest import Published, publish
+from megalfs.engine.publish.moves import follow_move
+from megalfs.engine.publish.scan import EXCLUDED, Scan, scan
+from megalfs.engine.store.path_marks import clear_unpublished, note_found, spellings, unpublished_paths
+from megalfs.engine.store.root import is_root
+from megalfs.errors import NotFoundError, PolicyError, UsageError
+from megalfs.hub.cache.notes import has_notes
+
+if TYPE_CHECKING:
+    from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.formats.profile import Profile
+    from megalfs.engine.protocol.link import Kind
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.engine.publish.audience import Audience
+    from megalfs.engine.store.blobs import Store
+
+log = logging.getLogger(__name__)
+
+PIPED = "piped"  # the directory of a root that has copies of stdin
+SHOWN_MAX = 3
+NAMES_SHOWN_MAX = 8
+# Matches a path up to its first component that starts with a dot. Common, harmless dot files are exempt.
+_HIDDEN = re.compile(r"(?:[^./][^/]*/)*\.(?!(?:gitattributes|gitignore|gitkeep|megalfsignore)\Z)[^/]+")
+
+
+class PublishedPath(Struct, frozen=True):
+    """One PATH, published: a file, or a directory as the tree of its files."""
+
+    path: Path
+    blob: Published
+    kind: Kind
+    files: int
+    bytes_total: int
+    notes: tuple[str, ...] = ()  # warnings about a directory's content and about the readers
+    readers: tuple[NodeKey, ...] = ()  # empty for a public path
+    left_out: int = 0  # the number of a directory's files that were not published
+
+    @property
+    def oid(self) -> Oid:
+        """The blob, or the tree blob."""
+        return self.blob.oid
+
+    @property
+    def manifest_id(self) -> ManifestId | None:
+        """The manifest of that blob."""
+        return self.blob.manifest_id
+
+
+class PublishedLink(Struct, frozen=True):
+    """One PATH, published, with the link that others pull."""
+
+    path: Path
+    oid: Oid
+    size: int
+    chunks: int
+    manifest_id: ManifestId | None
+    link: Link
+    files: int  # 1, or the number of published files of a directory
+    bytes_total: int  # the size of these files
+    left_out: int = 0  # other files of the directory
+    absolute_path: Path | None = None  # the program may change its directory before `unpublish`
+
+    @classmethod
+    def of(cls, entry: PublishedPath, link: Link) -> PublishedLink:
+        """Combines a published path with its link."""
+        blob = entry.blob
+        return cls(
+            entry.path,
+            blob.oid,
+            blob.size,
+            blob.chunks,
+            blob.manifest_id,
+            link,
+            entry.files,
+            entry.bytes_total,
+            entry.left_out,
+            entry.path.absolute(),
+        )
+
+
+def size_of(path: Path, exclude: Sequence[str] = (), unpublished: Set[str] = frozenset()) -> int:
+    """The size in bytes of a file, or of all files of a directory.
+
+    Raises:
+        NotFoundError: the path does not exist.
+        PolicyError, UsageError: `scan` refuses the directory, or the path is inside a root. Models kept in a root are
+            allowed.
+    """
+    _check_path(path)
+    if path.is_dir():
+        return sum(found.size for found in scan(path, exclude, unpublished).files)
+    return path.stat().st_size
+
+
+def _check_path(path: Path) -> None:
+    """Refuses a path that does not exist or belongs to a root."""
+    real = Path(os.path.realpath(path))
+    root = next((each for each in (real, *real.parents) if is_root(each)), None)
+    if root is not None and {"models", PIPED}.isdisjoint(real.relative_to(root).parts):
+        raise PolicyError(f"{str(path)!r} is in megalfs's own directory, which holds a private key")
+    if not exists(path):
+        raise NotFoundError(f"no such file: {str(path)!r}")
+
+
+def publish_path(
+    store: Store,
+    path: Path,
+    *,
+    profile: Profile | None = None,
+    progress: Callable[[int], None] | None = None,
+    at: Callable[[str], None] | None = None,
+    readers: Sequence[NodeKey] | None = None,
+    exclude: Sequence[str] = (),
+    confirm: Callable[[], None] = lambda: None,
+) -> PublishedPath:
+    """Publishes and signs a file, or every file of a directory and its tree.
+
+    Args:
+        readers: the keys that may read it from now on. Empty makes it public; None keeps the readers.
+        profile: how files are cut. None keeps the profile of a known file, or uses the default.
+        progress: called with bytes hashed.
+        at: called with the name of each file before it is read.
+        exclude: gitignore patterns for files of a directory.
+        confirm: called after the last file of a directory. If it raises, no tree is published.
+    """
+    from megalfs.engine.publish.audience import Audience
+
+    _check_path(path)
+    # A path that is refused keeps its readers.
+    unpublished = unpublished_paths(store.root)
+    found = _settled_files(path, exclude, unpublished)
+    if found is not None:  # for each of many single files, a search of the index would cost too much
+        follow_move(store, path)
+    _note_cached(store, path, found)
+    with closing(Audience.of(store, path, readers)) as audience, _obeying_unpublish(store, unpublished):
+        try:
+            if found is not None:
+                entry = _publish_directory(store, found, profile, progress, at, audience.coming, confirm)
+            else:
+                if at is not None:
+                    at(path.name)
+                blob = publish(
+                    store, path, is_signed=True, profile=profile, progress=progress, coming=audience.coming
+                )
+                entry = PublishedPath(path, blob, "blob", 1, blob.size, excluded_file_notes(path, exclude))
+        except ChangedError as error:
+            raise StillWrittenError(str(error), hint=error.hint) from error
+        if not unpublished.isdisjoint(map(str, spellings(path))):
+            clear_unpublished(store.root, path)
+        notes = (*entry.notes, *_audience_notes(audience, entry, is_new=readers is not None))
+        return replace(entry, notes=notes, readers=audience.readers)
+
+
+def _note_cached(store: Store, path: Path, found: Scan | None) -> None:
+    """Notes new files of the Hub's clients as found. Once they are in the index, they would count as ours."""
+    top = os.path.realpath(path)
+    is_download = any(has_notes(top[:at]) for at, letter in enumerate(top) if letter == "/")
+    holds_download = found is not None and any(
+        os.access(f"{each}/download", os.F_OK) for each in found.hub_notes
+    )
+    if "s--" in top or "/blobs/" in top or is_download or holds_download:
+        files = [top] if found is None else [f"{top}/{file.name}" for file in found.files]
+    else:
+        links = () if found is None else (f"{top}/{file.name}" for file in found.files if file.is_link)
+        files = [real for real in map(os.path.realpath, links) if not real.startswith(f"{top}/")]
+    if not files:  # spares other paths the import
+        return
+    from megalfs.hub.cache.found import is_of_client
+
+    for file in files:
+        if is_of_client(real := Path(file).resolve()) and store.index.place_at(real) is None:
+            note_found(store.root, real)
+
+
+def excluded_file_notes(path: Path, exclude: Sequence[str]) -> tuple[str, ...]:
+    """Warns about a PATH that matches `--exclude`, as after `publish * --exclude '*.log'`."""
+    if not is_ignored(exclude_rules(exclude, path.parent), path.name, is_directory=False):
+        return ()
+    return (f"{escape_for_terminal(str(path))} is not left out: --exclude applies only inside a directory",)
+
+
+@contextmanager
+def _obeying_unpublish(store: Store, before: Set[str]) -> Iterator[None]:
+    """Hashing can take an hour. It must not bring back a path that the user unpublishes meanwhile."""
+    try:
+        yield
+    finally:
+        for path in unpublished_paths(store.root) - before:
+            from megalfs.engine.publish.unpublishing import unpublish
+
+            unpublish(store, Path(path))
+
+
+def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) -> Scan | None:
+    """Scans a directory; None for a file. Raises if a program is still writing."""
+    if not path.is_dir():
+        if path.is_file():
+            with map_os_errors(f"cannot read {str(path)!r}"):
+                stamp = Stamp.of(refreshed(path, path.stat()))
+            check_not_written(path.parent, [(path.name, stamp)])
+        return None
+    found = scan(path, exclude, unpublished, refreshes=True)
+    if found.left_out and not found.files:
+        raise UsageError(f"no files below {str(path)!r}: {left_out_note(found, found.count_left_out())}")
+    check_not_written(path, ((file.name, file.stamp) for file in found.files))
+    return found
+
+
+def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -> Iterator[str]:
+    """Warnings about access rules that the publisher may not expect."""
+    for link in audience.other_links:
+        yield f"{str(link)!r} leads here and keeps its readers; publish it with --reader to change them"
+    if audience.readers and not is_new:
+        yield f"only the readers of {audience.path} get it, as before; --reader all makes it public"
+    elif not audience.readers and audience.is_closed(entry.oid):
+        yield f"{entry.path} was pulled as private, or is part of something private; --reader all makes it public"
+    else:
+        for path in islice(audience.private_files(), SHOWN_MAX):
+            yield f"{path} has the bytes of a private file, so others cannot pull it; --reader all makes it public"
+    for path in audience.still_open[:SHOWN_MAX]:
+        yield f"{path} stays public, although it is in {entry.path} too"
+
+
+def publish_link(
+    store: Store,
+    path: Path,
+    *,
+    name: str | None = None,
+    profile: Profile | None = None,
+    peers: tuple[HostPort, ...] = (),
+    progress: Callable[[int], None] | None = None,
+    at: Callable[[str], None] | None = None,
+    readers: Sequence[NodeKey] | None = None,
+    exclude: Sequence[str] = (),
+) -> PublishedLink:
+    """Runs `publish_path` and `link_of`, and logs the warnings."""
+    entry = publish_path(
+        store, path, profile=profile, progress=progress, at=at, readers=readers, exclude=exclude
+    )
+    for note in entry.notes:
+        log.warning("%s", note)
+    return PublishedLink.of(entry, link_of(store, entry, name=name, peers=peers))
+
+
+def _publish_directory(
+    store: Store,
+    scanned: Scan,
+    profile: Profile | None,
+    progress: Callable[[int], None] | None,
+    at: Callable[[str], None] | None,
+    coming: Callable[[Sequence[Oid]], None],
+    confirm: Callable[[], None],
+) -> PublishedPath:
+    from megalfs.engine.publish.publish_tree import publish_tree, shard_notes
+
+    directory = scanned.directory
+    found = publish_tree(
+        store,
+        directory,
+        is_signed=True,
+        profile=profile,
+        progress=progress,
+        on_file=None if at is None else lambda file: at(file.name.rpartition("/")[2]),
+        below=scanned.files,
+        confirm=confirm,
+        coming=coming,
+    )
+    names = [file.path for file in found.files]
+    size = sum(file.size for file in found.files)
+    left_out = scanned.count_left_out()
+    notes = (*shard_notes(directory, names), *_hidden_notes(directory, names), *scanned.warnings())
+    if left_out:
+        notes += (left_out_note(scanned, left_out), *_still_served_notes(store, scanned))
+    return PublishedPath(directory, found.tree, "tree", len(names), size, notes, left_out=left_out)
+
+
+def left_out_note(found: Scan, count: int) -> str:
+    """The message about skipped files. Files that the user did not exclude come first."""
+    items = sorted(found.left_out.items(), key=lambda item: item[1] == EXCLUDED)
+    names = [name if why == EXCLUDED else f"{name} ({why})" for name, why in items]
+    return f"left out {count} file{'s' * (count != 1)}: {_some(names)}"
+
+
+def _still_served_notes(store: Store, found: Scan) -> Iterator[str]:
+    top = found.directory.resolve()
+    served = [name for name in found.left_out if store.at(top / name) or store.index.below(top / name)]
+    if served:
+        yield f"published earlier and still served: {_some(served)}; megalfs unpublish PATH stops that"
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
+    return ", ".join(map(escape_for_terminal, names[:NAMES_SHOWN_MAX])) + more
+
+
+def _hidden_notes(directory: Path, names: Sequence[str]) -> Iterator[str]:
+    """Warns about dot files. They often hold passwords and keys, and `ls` does not show them."""
+    hidden = dict.fromkeys(found[0] for name in names if (found := _HIDDEN.match(name)))
+    if hidden:
+        yield f"the hidden files of {directory.absolute().name} are published too: {_some(list(hidden))}"
+
+
+def link_of(store: Store, entry: PublishedPath, *, name: str | None, peers: tuple[HostPort, ...]) -> Link:
+    """The link of an entry; a name is signed and stored first."""
+    from megalfs.engine.protocol.pathrules import name_fault
+
+    key = _sign_name(store, entry, name) if name is not None else None
+    # Use the name as typed: in a model cache, the symlink's target is named by its hash.
+    shown = (name or Path(os.path.abspath(entry.path)).name).rpartition("/")[2]  # noqa: PTH100 - resolve() follows links
+    return Link(
+        oid=entry.oid,
+        name=shown if name_fault(shown) is None else None,
+        size=entry.blob.size,
+        manifest=entry.manifest_id,
+        kind=entry.kind,
+        key=key,
+        peers=peers,
+    )
+
+
+def _sign_name(store: Store, entry: PublishedPath, name: str) -> NodeKey:
+    """Signs and stores the next record of a name; returns the key that signed."""
+    from megalfs.engine.protocol.names import NameRecord
+    from megalfs.engine.store.naming import sign_name
+
+    meaning = NameRecord(
+        name=name,
+        oid=entry.oid,
+        size=entry.blob.size,
+        manifest=entry.manifest_id,
+        kind=entry.kind,
+        seq=0,
+        expires=0,
+    )
+    return sign_name(store, meaning).key

@@ -1,0 +1,154 @@
+"""`seed --watch`: publishes a path again after its files have stopped changing.
+
+It polls and compares stamps. So it needs no inotify, which misses other machines' writes on NFS, and it never compares
+a file server's clock with ours.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from megalfs.engine.disk.files import is_network_file_system, map_os_errors, one_spelling
+from megalfs.engine.disk.stamp import Stamp
+from megalfs.engine.disk.writers import StillWrittenError
+from megalfs.engine.publish.publishing import PublishedPath, publish_path
+from megalfs.engine.publish.scan import scan
+from megalfs.engine.store.path_marks import unpublished_paths
+from megalfs.errors import CancelledByUserError, MegalfsError, NotFoundError, PolicyError
+
+if TYPE_CHECKING:
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.store.blobs import Store
+
+log = logging.getLogger(__name__)
+
+STILL_S = 10.0
+
+
+class _View(Struct, frozen=True):
+    """The state of the path at one poll: its files, or the reason why it cannot be read."""
+
+    device: int = 0
+    files: dict[str, Stamp] = {}
+    fault: str = ""
+
+
+class Republisher:
+    """Watches one path. Create it before the first publication, so that it misses no change. Methods block."""
+
+    def __init__(self, store: Store, path: Path, exclude: Sequence[str] = ()) -> None:
+        self._store = store
+        self._path = path
+        self._exclude = exclude
+        self._published = self._seen = self._read()
+        self._seen_at = 0.0
+        self._warning = ""
+        self._versions: list[Oid] = []  # the trees that this object published, oldest first
+
+    def poll(
+        self,
+        clock: Callable[[], float],
+        progress: Callable[[int], None] | None = None,
+        finish: Callable[[PublishedPath], object] = lambda _: None,
+    ) -> PublishedPath | None:
+        """Publishes a new version if one is due, and returns it. Logs each reason for not publishing once.
+
+        Args:
+            finish: the last step of a publication, such as moving a name. If it fails, a later poll tries again.
+        """
+        started = clock()
+        view = self._look()
+        if view != self._seen:
+            self._seen, self._seen_at = view, clock()
+        if view == self._published:
+            self._warning = ""
+            return None
+        if started - self._seen_at < STILL_S:
+            return None
+        try:
+            self._check(view)
+            self._confirm()
+            entry = publish_path(
+                self._store, self._path, exclude=self._exclude, progress=progress, confirm=self._confirm
+            )
+            finish(entry)
+        except CancelledByUserError:
+            raise
+        except (MegalfsError, OSError) as error:
+            self._seen_at = clock()
+            if not isinstance(error, StillWrittenError) and str(error) != self._warning:
+                self._warning = str(error)
+                log.warning("%s is not published again, the old version stays: %s", self._path, error)
+            return None
+        self._published, self._warning = view, ""
+        if entry.kind == "tree":
+            self._versions = [*(oid for oid in self._versions if oid != entry.oid), entry.oid]
+        return entry
+
+    def forget_old_versions(self) -> None:
+        """Keeps the last two trees, since a pull may just have got the previous link. Others would pile up."""
+        old, self._versions = self._versions[:-2], self._versions[-2:]
+        named = {signed.record.oid for signed in self._store.names()}
+        for blob in filter(None, map(self._store.find, old)):
+            if not (blob.directories or blob.is_pinned or blob.oid in named):
+                self._store.forget(blob.oid)
+
+    def _check(self, view: _View) -> None:
+        """Refuses what looks like a lost mount or an accidental deletion."""
+        before = self._published
+        if view.fault:
+            raise PolicyError(view.fault)
+        if not view.files:
+            raise PolicyError("it is empty")
+        again = "if that is intended, start seed again"
+        if view.device != before.device:
+            raise PolicyError(f"it is on another device than before; {again}")
+        lost = len(before.files.keys() - view.files.keys())
+        if 2 * lost > len(before.files):
+            raise PolicyError(f"it lost more than half of its files ({lost} of {len(before.files)}); {again}")
+
+    def _confirm(self) -> None:
+        """Raises unless all files are as at the last poll."""
+        if is_network_file_system(self._path):  # NFS caches attributes for a minute; opening refreshes them
+            names = {each for name in self._seen.files for each in (Path(name), *Path(name).parents)}
+            for name in names:
+                os.close(os.open(self._path / name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+        if self._look() != self._seen:
+            raise StillWrittenError(f"{self._path} changed while it was hashed")
+
+    def _look(self) -> _View:
+        try:
+            if self._is_unpublished():
+                return _View(fault="it was unpublished")
+            return self._read()
+        except NotFoundError as error:
+            return _View(fault=str(error) if self._path.exists() else "it is gone")
+        except MegalfsError as error:
+            return _View(fault=str(error))
+
+    def _is_unpublished(self) -> bool:
+        """Whether the path was unpublished.
+
+        A parent's mark counts only if the index lacks the path, since the user may have published the path again.
+        """
+        marks, real = unpublished_paths(self._store.root), Path(os.path.realpath(self._path))
+        if str(real) in marks:
+            return True
+        own, index = one_spelling(self._path), self._store.index
+        if marks.isdisjoint(map(str, (own, *own.parents, *real.parents))):
+            return False
+        return index.directory_at(own) is None and index.place_at(real) is None
+
+    def _read(self) -> _View:
+        with map_os_errors(f"cannot read {str(self._path)!r}"):
+            stamp = Stamp.of(self._path.stat())
+        if not self._path.is_dir():
+            return _View(stamp.dev, {"": stamp} if stamp.size else {})
+        found = scan(self._path, self._exclude, unpublished_paths(self._store.root))
+        return _View(stamp.dev, {file.name: file.stamp for file in found.files})

@@ -1,0 +1,51 @@
+"""Keeps a growing blob from receiving pieces that are more private than its copy.
+
+Only a reader has a file's manifest, and the manifest comes with an access list. But any peer can offer a growing blob
+as public, and then name a private holder as a source. So each source must show its list before it joins.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.swarm.questions import Held, WantedBlob
+from megalfs.errors import MegalfsError
+
+if TYPE_CHECKING:
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.net.peer.session import Session
+    from megalfs.engine.node.node import PeerNode
+
+log = logging.getLogger(__name__)
+
+
+class SourceCheck:
+    """Compares each source's list with our list at the start of the attempt, on which our peers rely."""
+
+    def __init__(self, node: PeerNode, oid: Oid) -> None:
+        """Blocks."""
+        self._node = node
+        self._oid = oid
+        self._readers = node.readers_of(oid)
+        self._is_local = self._readers is not None and node.repos.access.is_local(oid)
+
+    @property
+    def is_needed(self) -> bool:
+        """False if this node knows by itself that the file is gated or public."""
+        found = self._node.found
+        return not (self._is_local or (found is not None and found.is_public(self._oid)))
+
+    async def accepts(self, session: Session) -> bool:
+        """Whether a peer has pieces, and grants them to all readers of our copy."""
+        try:
+            held = await self._node.calls.ask_session(session, "offers", WantedBlob(self._oid.raw), Held)
+        except MegalfsError as error:
+            log.info("peer %s: %s", session.name, error)
+            return False
+        if held.readers is None:
+            return not held.ready_s
+        return self._readers is not None and all(
+            map(self._node.cluster.has, self._readers.difference(map(NodeKey, held.readers)))
+        )

@@ -1,0 +1,624 @@
+"""Runs one pull command: resolves targets, expands trees, pulls a few files at a time, and sums the figures."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import shlex
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
+from megalfs.engine.disk.files import map_os_errors, one_spelling, read_only_mode, real_path
+from megalfs.engine.disk.stamp import stamp_of
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.tasks import run_all
+from megalfs.engine.net.threads import StopSignal, in_daemon_thread, look_at
+from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault, work_tree_fault
+from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.protocol.tally import Snapshot, Tally
+from megalfs.engine.publish.ingest import publish_bytes
+from megalfs.engine.publish.moves import follow_move
+from megalfs.engine.publish.publish_tree import shard_notes
+from megalfs.engine.pull.blob.blob import Pull, joinable_pulls
+from megalfs.engine.pull.from_disk import FromDisk
+from megalfs.engine.pull.job import Job, Jobs, is_small, sum_snapshots
+from megalfs.engine.pull.lock import PullLock
+from megalfs.engine.pull.lost_origins import LostOrigins, without_origins
+from megalfs.engine.pull.name_lookup import Names, resolve
+from megalfs.engine.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
+from megalfs.engine.pull.small.in_memory import FILE_BYTES_MAX, FILES_MIN
+from megalfs.engine.pull.small.small import SmallJobs
+from megalfs.engine.pull.targets import Wanted
+from megalfs.engine.store.path_marks import mark_pulled
+from megalfs.engine.writing.journal import remove_left_behind
+from megalfs.engine.writing.tree_directory import TreeDirectory
+from megalfs.errors import (
+    IntegrityError,
+    MegalfsError,
+    NotFoundError,
+    PartialError,
+    PolicyError,
+    TemporaryError,
+    UsageError,
+)
+from megalfs.hub.pull.target import HF_SCHEME, HfTarget
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.hub.pull.model import HfPull
+
+log = logging.getLogger(__name__)
+
+# Enough to hide the round trips of small files. One large file saturates the machine by itself.
+PULLS_AT_ONCE = 4
+# A short file from a distant server mostly waits for round trips. The Hub's clients also fetch eight at once.
+SHORT_PULLS_AT_ONCE, SHORT_BYTES_MAX = 8, 8 << 20
+NAMES_RETRY_S = 1.0
+LISTING_S_MAX = 10.0  # during a longer wait, a model may get a new commit or become private
+
+
+class PullSet:
+    """The pulls of one command on one node."""
+
+    def __init__(self, node: PeerNode, options: PullOptions, cwd: Path, *, uses_lan: bool) -> None:
+        self._node = node
+        self._options = options
+        self._cwd = cwd
+        self._uses_lan = uses_lan
+        self._jobs = Jobs()
+        self._slots = asyncio.Semaphore(PULLS_AT_ONCE)
+        self._short_slots = asyncio.Semaphore(SHORT_PULLS_AT_ONCE)
+        self._unknown: list[tuple[str, MegalfsError]] = []  # targets that could not be resolved
+        self._trees: list[TreeDirectory] = []
+        self._opened = ExitStack()  # also has the trees that failed to begin
+        self._lock = PullLock()
+        self._hub_pulls: list[HfPull] = []
+        self._helpers: list[Pull] = []
+        self._small: SmallJobs | None = None
+        self._merged_sources: dict[Sources, Sources] = {}
+        self._stop = StopSignal()
+        self._beginning: HfPull | None = None  # it reads small files, and has no jobs here yet
+        self._disk = FromDisk(node, options, self._stop)
+        self._targets: Sequence[str] = ()
+        self._notes: list[str] = []
+        self._latest: PullRequest | None = None
+        self._has_waited_in_vain = False  # for a source of some file
+        self._lost = LostOrigins()
+        self._skipped: list[Job] = []  # they failed without a request to their origins
+
+    # --- running -----------------------------------------------------------------------------------------
+
+    async def run(self, targets: Sequence[str], names: Names) -> None:
+        """Pulls every target.
+
+        Raises:
+            MegalfsError: the error of a single file, or PartialError if some of several files failed.
+        """
+        self._targets = targets
+        others = [target for target in targets if not target.startswith(HF_SCHEME)]
+        if others and self._options.share:
+            raise UsageError(f"--layers and --experts are for models at {HF_SCHEME}, not for '{others[0]}'")
+        try:
+            wanted = await self._resolve(others, names)
+            models = await self._ask_hub(each for each in targets if each.startswith(HF_SCHEME))
+            listed_at = self._node.now()
+            if (wanted or models) and self._options.unedited is None:  # a kept version has only one pull
+                await self._lock.acquire(*self._lock_key(wanted))
+            if self._node.now() - listed_at > LISTING_S_MAX:
+                models = await self._ask_hub(text for text, _ in models)
+            await self._stop.run(remove_left_behind, self._node.store.root)
+            await self._plan(wanted)
+            for text, pull in models:
+                await self._plan_model(text, pull)
+            await self._run_all()
+            for job in [
+                job for job in self._jobs if job.tree is None and await self._stop.run(_is_tree, job)
+            ]:
+                await self._unfold_late(job)
+            for hub_pull in self._hub_pulls:
+                await self._stop.run(hub_pull.finish)
+            for each in self._trees:
+                if not any(job.error is not None for job in self._jobs if job.tree == each.oid):
+                    self._notes += await self._stop.run(each.finish)
+                paths = [entry.path for entry in each.tree.entries]
+                self._notes += await self._stop.run(shard_notes, each.path, paths)
+        finally:
+            self._lock.close()
+            self._opened.close()
+        self._raise_failures()
+
+    def _lock_key(self, wanted: Sequence[Wanted]) -> tuple[Path, str]:
+        """The destination, and what makes pulls equal. A pull with other sources or limits may be much faster."""
+        options, settings = self._options, self._node.settings
+        place, sources = self._cwd / (options.dest or ""), options.sources | settings.sources
+        what: list[object] = [*self._targets, sources.peers, sources.trackers, sources.origins]
+        what += [options.share, options.force, options.wait_peers_s, settings.limit_down]
+        if options.hf is not None:
+            what += [options.hf.hub.url, options.hf.include, options.hf.exclude, options.hf.is_offline]
+            if options.dest is None and not (wanted or options.share):
+                place = options.hf.cache.directory
+        if any(each.kind != "tree" for each in wanted):
+            what.append(real_path(self._node.store.root.path))  # a file's access list comes with its bytes
+        return place, repr(what)
+
+    async def _resolve(self, targets: Sequence[str], names: Names) -> list[Wanted]:
+        wanted: list[Wanted] = []
+        patient_until = asyncio.get_running_loop().time() + self._options.wait_peers_s
+        for target in targets:
+            try:
+                found = await self._read(target, names, patient_until)
+            except UsageError as error:
+                error.hint = self._dest_hint(target) or error.hint
+                raise
+            except MegalfsError as error:
+                error.hint = self._dest_hint(target) or error.hint
+                self._unknown.append((target, error))
+                continue
+            if not found:
+                self._notes.append(f"{target}: no pointer files there, nothing to do")
+                self._notes += filter(None, [self._dest_hint(target)])
+            wanted += found
+        return wanted
+
+    def _dest_hint(self, target: str) -> str | None:
+        """The last of several TARGETs may be meant as the destination, as with cp."""
+        is_last = len(self._targets) > 1 and target == self._targets[-1]
+        if not is_last or self._options.dest is not None or ":" in target:
+            return None
+        return f"every argument is a TARGET; to name the destination, type -o {shlex.quote(target)}"
+
+    async def _read(self, target: str, names: Names, patient_until: float) -> tuple[Wanted, ...]:
+        """Resolves one TARGET. Retries temporary errors, since the node that knows a name may still be starting."""
+        while True:
+            is_last = asyncio.get_running_loop().time() >= patient_until
+            try:
+                return await resolve(target, cwd=self._cwd, store=self._node.store, names=names)
+            except TemporaryError:
+                if is_last:
+                    raise
+            await asyncio.sleep(NAMES_RETRY_S)
+
+    async def _run_all(self) -> None:
+        jobs = [job for job in self._jobs if not job.is_settled]
+        small = [job for job in jobs if job.pull is None and is_small(job)]
+        work = []
+        if len(small) > 1:
+            work.append(self._run_small(small))
+            jobs = [job for job in jobs if job.pull is not None or not is_small(job)]
+        work += map(self._run, self._shuffled(jobs))
+        results = await asyncio.gather(*work, return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException) and not isinstance(result, MegalfsError):
+                raise result
+        await self._retry_skipped()
+
+    async def _retry_skipped(self) -> None:
+        """Tries a sample of the skipped files at their origins. If one arrives, it tries the rest too."""
+        while skipped := self._skipped[::-1]:
+            self._skipped, self._lost = [], LostOrigins()
+            sample = skipped[:: 1 + len(skipped) // PULLS_AT_ONCE]
+            await self._run_again(sample)
+            if any(job.error is None for job in sample):
+                await self._run_again([job for job in skipped if job not in sample])
+
+    async def _run_again(self, failed: Sequence[Job]) -> None:
+        for job in failed:
+            job.pull = job.error = None
+        jobs, self._jobs = self._jobs, Jobs()  # the old totals count them as ended
+        self._jobs.extend(jobs)
+        await run_all(map(self._run, failed))
+
+    def _raise_failures(self) -> None:
+        failed = self._unknown + [(str(job.path), job.error) for job in self._jobs if job.error is not None]
+        if not failed:
+            return
+        count, errors = len(self._unknown) + len(self._jobs), [error for _, error in failed]
+        if count == 1:
+            raise errors[0]
+        for name, error in failed:
+            is_named = Path(name).is_absolute() and name in str(error)
+            log.warning("%s", error if is_named else f"{name}: {error}")
+        if len(failed) == count and len({error.exit_code for error in errors}) == 1:
+            raise errors[0]
+        text = f"{len(failed)} of {count} files could not be pulled: {errors[0]}"
+        partial = PartialError(text, hint=errors[0].hint)
+        partial.files = [job.facts() for job in self._jobs if job.error is None]
+        raise partial
+
+    async def _plan(self, wanted: Sequence[Wanted]) -> None:
+        """Creates the jobs. A tree is pulled first, and expanded into its files."""
+        dest = self._options.dest
+        is_directory = dest is not None and (
+            self._options.is_dest_directory or await self._stop.run((self._cwd / dest).is_dir)
+        )
+        if dest is not None and not is_directory and len(wanted) > 1:
+            raise UsageError(
+                f"-o {str(dest)!r} is not a directory, and there are {len(wanted)} files to pull"
+            )
+        for each in wanted:
+            if each.note is not None:
+                self._notes.append(each.note)
+            if each.kind == "tree" or (each.target is None and self._is_known_tree(each.oid)):
+                # DEST is the tree's directory whether or not it exists, so a killed run cannot change its meaning.
+                directory = await self._stop.run(self._target, each, dest, is_directory=len(wanted) > 1)
+                try:
+                    await self._unfold(each, directory)
+                except MegalfsError as error:
+                    self._unknown.append((each.name, error))
+                continue
+            target = typed = self._target(each, dest, is_directory=is_directory)
+            if is_directory:
+                target = one_spelling(typed)
+            if not target.parent.is_dir():
+                with map_os_errors(f"cannot make the directory {str(target.parent)!r}"):
+                    target.parent.mkdir(parents=True, exist_ok=True)
+            if each.target is None and os.path.lexists(target):
+                await self._stop.run(follow_move, self._node.store, target)
+            is_named = each.target is None or len(wanted) == 1  # not each of a thousand pointer files
+            if is_named and not self._node.store.holds(each.oid, at=target):
+                mark_pulled(self._node.store.root, target, each.oid)
+            # A killed pull must not leave an executable pointer's file without its mode.
+            is_executable = (target == each.target and os.access(target, os.X_OK)) or None
+            is_pointer = each.target is not None and (
+                target == each.target or one_spelling(target) == one_spelling(each.target)
+            )
+            job = Job(each, target, is_pointer, is_executable, typed=typed, planned=stamp_of(target))
+            self._jobs.extend([job])
+
+    def _target(self, wanted: Wanted, dest: Path | None, *, is_directory: bool) -> Path:
+        if wanted.target is not None and dest is None:
+            return wanted.target
+        fault = name_fault(wanted.name)
+        if fault is not None:
+            raise PolicyError(f"the name of {wanted.oid} is refused: {fault}", hint="give one with -o")
+        where = self._cwd if dest is None else one_spelling(self._cwd / dest)
+        if dest is not None and not is_directory:
+            return where
+        if wanted.name.startswith("."):  # programs read their configuration from dot files
+            shown = escape_for_terminal(wanted.name)
+            raise PolicyError(
+                f"'{shown}' starts with a dot, so only you may choose this name",
+                hint=f"accept it with -o {shown}",
+            )
+        return where / wanted.name
+
+    async def _pull_tree(self, wanted: Wanted) -> None:
+        """Pulls the tree blob into the root, unless it is there."""
+        store = self._node.store
+        path = store.root.blob_path(wanted.oid)
+        is_missing = store.at(path) is None
+        if is_missing and store.holds(wanted.oid):  # a temporary root finds the trees of the real one
+            await self._stop.run(self._keep_tree, wanted.oid)
+        elif is_missing:
+            pull = Pull(self._node, self._request(wanted, path, may_replace=lambda: True))
+            self._helpers.append(pull)
+            try:
+                await pull.run()
+            except (NotFoundError, IntegrityError) as error:
+                if not error.hint and any(map(_is_web_directory, pull.request.sources.origins)):
+                    error.hint = "a web server has only a directory's files; name a peer that has their list"
+                raise
+
+    async def _unfold(self, wanted: Wanted, directory: Path) -> None:
+        """Makes a job for each file of a tree."""
+        store = self._node.store
+        async with self._node.swarms.turn(wanted.oid):
+            await self._pull_tree(wanted)
+        tree = await self._stop.run(
+            lambda: Tree.decode(store.read_bytes(wanted.oid, bytes_max=TREE_BYTES_MAX))
+        )
+        is_work_tree = await self._stop.run(_is_in_work_tree, directory.absolute())
+        await self._stop.run(self._restrict, wanted.oid, tree)
+        for entry in tree.entries:
+            fault = work_tree_fault(entry.path) if is_work_tree else None
+            if fault is not None:
+                raise PolicyError(f"the tree {wanted.name} is refused in a git work tree: {fault}")
+        if self._options.admit is not None:
+            await self._options.admit({entry.oid: entry.size for entry in tree.entries})
+        holder = self._opened.enter_context(
+            closing(await self._stop.run(TreeDirectory, store, directory, wanted.name, wanted.oid, tree))
+        )
+        await self._stop.run(holder.begin, may_mix=self._options.force, found=self._node.found)
+        sources = replace(wanted.sources, origins=tuple(filter(_is_template, wanted.sources.origins)))
+        jobs, is_link = [], holder.path != directory
+        for entry, target in zip(tree.entries, await self._stop.run(holder.make_targets), strict=True):
+            each = Wanted(
+                oid=entry.oid,
+                name=target.name,
+                in_tree=entry.path,
+                size=entry.size,
+                sources=sources,
+            )
+            jobs.append(
+                Job(
+                    each,
+                    target,
+                    is_pointer=False,
+                    is_executable=entry.is_executable,
+                    tree=wanted.oid,
+                    below=holder.directory,
+                    typed=directory / entry.path if is_link else None,
+                )
+            )
+        if store.index.directory_at(directory) != wanted.oid:
+            mark_pulled(store.root, holder.path, wanted.oid)
+        await self._stop.run(store.record_directory, wanted.oid, directory)
+        self._jobs.extend(jobs)  # all of them or none
+        self._trees.append(holder)
+
+    def _keep_tree(self, oid: Oid) -> None:
+        """Copies a tree blob from another file into the root. Blocks."""
+        publish_bytes(self._node.store, self._node.store.read_bytes(oid, bytes_max=TREE_BYTES_MAX))
+
+    def _is_known_tree(self, oid: Oid) -> bool:
+        blob = self._node.store.find(oid)
+        return blob is not None and bool(blob.directories)
+
+    async def _unfold_late(self, job: Job) -> None:
+        """Replaces a pulled tree blob with its directory. A bare oid does not show that it names a tree."""
+        store, oid = self._node.store, job.wanted.oid
+
+        def take_away() -> None:
+            self._keep_tree(oid)
+            with map_os_errors(f"cannot replace {str(job.target)!r} by a directory"):
+                job.target.unlink()
+            store.drop_place(oid, job.target.absolute())
+
+        await self._stop.run(take_away)
+        others = [each for each in self._jobs if each is not job]
+        self._jobs = Jobs()
+        self._jobs.extend(others)
+        await self._plan([replace(job.wanted, kind="tree")])
+        await self._run_all()
+
+    async def _ask_hub(self, targets: Iterable[str]) -> list[tuple[str, HfPull]]:
+        """The targets whose files the Hub lists, with their pulls."""
+        return [(text, pull) for text in targets if (pull := await self._list_model(text)) is not None]
+
+    async def _list_model(self, text: str) -> HfPull | None:
+        from megalfs.hub.pull.model import HfPull  # with its modules, 4 % of a pull's start
+
+        options = self._options
+        assert options.hf is not None
+        target = HfTarget.parse(text)
+        directory = None if options.dest is None else self._cwd / options.dest
+        if options.share and directory is None:  # never the cache, whose files are whole
+            directory = self._cwd / target.repo.name.rpartition("/")[2]
+        pull = HfPull(self._node, options, target, directory)
+        try:
+            if directory is not None:
+                with map_os_errors(f"cannot make the directory {str(directory)!r}"):
+                    directory.mkdir(parents=True, exist_ok=True)
+            await in_daemon_thread(pull.look_up)
+        except MegalfsError as error:
+            self._unknown.append((text, error))
+            return None
+        return pull
+
+    async def _plan_model(self, text: str, pull: HfPull) -> None:
+        self._beginning = pull
+        try:
+            self._jobs.extend(await in_daemon_thread(pull.begin))
+            self._hub_pulls.append(pull)
+        except MegalfsError as error:
+            self._unknown.append((text, error))
+        finally:
+            self._beginning = None
+            pull.stop.set()
+
+    def _restrict(self, oid: Oid, tree: Tree) -> None:
+        """Applies the tree's access list to its files, except for those that are already here. Blocks."""
+        if self._node.readers_of(oid) is not None:
+            oids = {each.oid for each in tree.entries}
+            coming = [each for each in oids if not self._node.store.holds(each, may_wait=False)]
+            self._node.repos.access.restrict_pending(oid, coming)
+
+    async def _run_small(self, jobs: Sequence[Job]) -> None:
+        """Pulls small files in bulk. Files that no peer sends that way are pulled one by one."""
+        self._small = SmallJobs(self._node, self._disk, self._request_of, self._may_replace)
+        try:
+            left = await self._small.run(jobs, self._options.contents)
+            firsts: dict[Oid, Job] = {}
+            twins = [job for job in left if firsts.setdefault(job.wanted.oid, job) is not job]
+            downloads = [job for job in firsts.values() if self._is_short_download(job)]
+            await self._small.download(
+                self._shuffled(downloads), self._run, self._lost, at_once=SHORT_PULLS_AT_ONCE
+            )
+            await run_all(self._run(job) for job in firsts.values() if not job.is_settled)
+            left = await self._small.copy(twins)
+        except MegalfsError as error:  # a local failure of the index or the disk
+            for job in jobs:
+                job.error = job.error if job.is_settled else error
+            return
+        await run_all(map(self._run, left))
+
+    async def _run(self, job: Job) -> None:
+        slots = self._short_slots if self._is_short_download(job) else self._slots
+        joinable, oid = joinable_pulls(self._node), job.wanted.oid
+        # Jobs for the same blob run in turn, so the second finds it on this disk. A queued job delays no client.
+        async with slots, self._node.swarms.turn(oid):
+            request = lost = None
+            try:
+                if job.pull is None:
+                    if await self._stop.run(self._disk.settle, job):
+                        return
+                    request = self._request_of(job)
+                    if (lost := self._lost.cause(request)) is not None:
+                        request = without_origins(request)
+                    job.pull = joinable[oid] = Pull(self._node, request, named=partial(self._protect, job))
+                    self._jobs.watch(job)
+                await job.pull.run()
+                job.done(await look_at(os.path.getsize, job.target), tally := job.pull.tally())
+                if request is not None and tally.bytes_origin:
+                    self._lost.delivered(request)
+                self._notes += job.pull.notes
+                job.pull = None  # it holds some 20 kB, and a directory may have 100,000 files
+                if job.on_downloaded is not None:
+                    await self._stop.run(job.on_downloaded)
+            except MegalfsError as error:
+                lacks_source = isinstance(error, NotFoundError | TemporaryError)
+                job.error = error
+                self._has_waited_in_vain |= lacks_source
+                if lost is not None and lacks_source:
+                    self._skipped.append(job)
+                    job.error = TemporaryError(
+                        f"its origin has failed for other files: {lost}", hint=lost.hint
+                    )
+                elif request is not None:
+                    self._lost.failed(request, error)
+            finally:
+                joinable.pop(oid, None)
+
+    def _protect(self, job: Job) -> None:
+        """Write-protects a new kept file before clients find it. The Hub's cache links only to such files. Blocks."""
+        if self._options.unedited is not None and not is_small(job):
+            with suppress(OSError):
+                job.target.chmod(read_only_mode(job.target.stat().st_mode))
+
+    def _is_short_download(self, job: Job) -> bool:
+        """Whether a file is short, and has its own URL at the Hub. For a kept model, the options have that URL."""
+        wanted = job.wanted
+        located = wanted.located if job.tree is None else self._options.located.get(wanted.oid)
+        has_url = located is not None and len(located.origins) == 1
+        return has_url and wanted.size is not None and wanted.size <= SHORT_BYTES_MAX
+
+    def _shuffled(self, jobs: list[Job]) -> list[Job]:
+        """Puts the short files of a data set from the Hub in a random order.
+
+        No node reads such a file for all. So machines that start together read different ones, and exchange them.
+        """
+        short = [
+            job for job in jobs if self._is_short_download(job) and (job.wanted.size or 0) <= FILE_BYTES_MAX
+        ]
+        if len(short) < FILES_MIN:
+            return jobs
+        self._node.swarms.make_rng().shuffle(short)
+        return list(dict.fromkeys([*short, *jobs]))
+
+    def _may_replace(self, job: Job) -> bool:
+        return job.is_expendable or self._options.force or self._node.store.may_replace(job.target)
+
+    def _request_of(self, job: Job) -> PullRequest:
+        is_executable = job.is_executable is True
+        request = self._request(
+            job.wanted, job.target, may_replace=partial(self._may_replace, job), is_executable=is_executable
+        )
+        # Thousands of small files may be lost together, and each would wait in turn.
+        return replace(request, below=job.below, waits=not (self._has_waited_in_vain and is_small(job)))
+
+    def _request(
+        self, wanted: Wanted, target: Path, *, may_replace: Callable[[], bool], is_executable: bool = False
+    ) -> PullRequest:
+        options = self._options
+        self._latest = PullRequest(
+            oid=wanted.oid,
+            target=target,
+            name=wanted.name,
+            in_tree=wanted.in_tree,
+            size=wanted.size,
+            manifest=wanted.manifest,
+            sources=self._sources_of(wanted),
+            located=wanted.located or options.located.get(wanted.oid, Located()),
+            # A link gives only one of the publisher's addresses. LAN discovery may find a better one.
+            uses_lan=self._uses_lan and not wanted.sources.trackers,
+            may_replace=may_replace,
+            is_executable=is_executable,
+            wait_peers_s=options.wait_peers_s,
+            wait_lost_s=options.wait_lost_s,
+            is_shared=self._node.settings.share,
+            is_secret=wanted.is_secret or options.is_secret,
+        )
+        return self._latest
+
+    def _sources_of(self, wanted: Wanted) -> Sources:
+        """All sources for a file, starting with the TARGET's own. Cached, since a tree's files share them."""
+        if wanted.sources not in self._merged_sources:
+            self._merged_sources[wanted.sources] = (
+                wanted.sources | self._options.sources | self._node.settings.sources
+            )
+        return self._merged_sources[wanted.sources]
+
+    # --- figures ---------------------------------------------------------------------------------------------
+
+    def tally(self) -> Tally:
+        """The byte counts by source, over all files."""
+        others = [helper.tally() for helper in self._helpers] + ([self._small.tally()] if self._small else [])
+        return Tally.sum(chain(map(Job.tally, self._jobs), others))
+
+    @property
+    def bytes_kept(self) -> int:
+        """Bytes left on disk after an early end, in complete and partial files."""
+        return sum(job.bytes_kept for job in self._jobs)
+
+    def snapshot(self) -> Snapshot:
+        """The combined progress of all files."""
+        now = self._jobs.snapshot()
+        if (pull := self._beginning) is not None and len(pull.read):
+            now = sum_snapshots([now, replace(pull.read.snapshot(), bytes_total=pull.bytes_total)])
+        latest = "" if self._latest is None else self._latest.name
+        directory = self._trees[0].path.name if self._trees and len(self._targets) == 1 else ""
+        return replace(
+            now,
+            name=now.name or latest,
+            asked=self._asked(),
+            directory=directory,
+            is_waiting=self._lock.is_waiting,
+        )
+
+    def _asked(self) -> tuple[str, ...]:
+        """The sources of the latest file. During name lookup, the sources that the user named."""
+        latest = self._latest
+        sources = (
+            latest.sources if latest is not None else self._options.sources | self._node.settings.sources
+        )
+        uses_lan = latest.uses_lan if latest is not None else self._uses_lan
+        return (
+            *(["the LAN"] if uses_lan else []),
+            *map(str, (*sources.peers, *sources.trackers, *sources.origins)),
+        )
+
+    def summary(self, seconds: float) -> PullSummary:
+        """The summary of the finished command."""
+        pulls = [*(job.pull for job in self._jobs if job.pull is not None), *self._helpers]
+        return PullSummary(
+            files=[PulledFile(job.wanted.oid, job.path, job.size) for job in self._jobs],
+            tally=self.tally(),
+            seconds=seconds,
+            notes=[
+                *self._notes,
+                *(note for each in self._hub_pulls for note in each.notes),
+                *(note for pull in pulls for note in pull.notes),
+            ],
+        )
+
+
+def _is_in_work_tree(directory: Path) -> bool:
+    return any((each / ".git").exists() for each in (directory, *directory.parents))
+
+
+def _is_tree(job: Job) -> bool:
+    """Whether the blob pulled for a bare oid is a tree. Blocks."""
+    is_bare = job.wanted.name == str(job.wanted.oid) and job.tree is None and not job.is_pointer
+    if job.final is None or not is_bare or job.size > TREE_BYTES_MAX:
+        return False
+    with suppress(MegalfsError, OSError):
+        return bool(Tree.decode(job.target.read_bytes()).entries)
+    return False
+
+
+def _is_template(origin: str) -> bool:
+    """Whether an origin is a URL template for many files, rather than the URL of one file."""
+    return "{" in origin or origin.endswith("/")
+
+
+def _is_web_directory(origin: str) -> bool:
+    """Whether an origin is a web server that has files under their names, and so lacks trees."""
+    return origin.startswith("http") and "{oid}" not in origin

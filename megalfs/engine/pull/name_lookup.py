@@ -1,0 +1,398 @@
+"""Resolves published names. Their signed records come from peers and from the root's own store.
+
+A record is accepted if its key is in the link, in `--key` or in the configuration. Any key is accepted if the record
+comes from a peer that the user named. This module fetches nothing large.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import shlex
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+from msgspec import Struct
+
+from megalfs.engine.disk.files import map_os_errors
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.lan import no_neighbours
+from megalfs.engine.net.web.s3 import Bucket
+from megalfs.engine.node.record_questions import RecordQuestions
+from megalfs.engine.protocol.link import S3_SCHEME
+from megalfs.engine.protocol.names import SignedName, parse_name
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault
+from megalfs.engine.protocol.sources import Sources, place_of
+from megalfs.engine.pull.blob.offers import not_listed
+from megalfs.engine.pull.targets import Wanted, file_there, files_below, find_short, read_target
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.engine.swarm.asking import BUCKET_S, ask_all, lookups_of
+from megalfs.engine.swarm.peers import OverdueError, PeerHub
+from megalfs.engine.swarm.questions import Meant, WantedMeaning
+from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, PolicyError, TemporaryError
+from megalfs.hub.pull.target import HF_SCHEME
+
+log = logging.getLogger(__name__)
+
+_SHORT = re.compile(r"[0-9a-fA-F]{12,63}\Z")
+_MODEL = re.compile(r"[\w.-]+/[\w.-]+\Z")
+SHOWN_MAX = 4  # publishers in one line
+
+
+class WithdrawnError(PolicyError):
+    """The publisher has withdrawn a name. No newer version will come, and nothing has failed."""
+
+
+class Names(Struct, frozen=True):
+    """The sources to ask for a name, and the keys to trust.
+
+    Attributes:
+        questions: sends the node's requests for records.
+        sources: their keys are trusted wherever a record comes from.
+        chosen: keys that the user chose for this command. If there are any, no other key is followed.
+        neighbours: yields LAN nodes as they are discovered. Records from an unnamed node need an accepted key.
+        doubts: called for ignored records, which have an untrusted key or are older than the local record.
+        asked: called for each node or bucket that was asked, with the error if it did not answer.
+    """
+
+    hub: PeerHub
+    questions: RecordQuestions
+    sources: Sources
+    chosen: frozenset[NodeKey] = frozenset()
+    neighbours: Callable[[], AsyncIterator[Sequence[HostPort]]] = no_neighbours
+    doubts: Callable[[str], None] = log.info
+    asked: Callable[[HostPort | str, MegalfsError | None], None] = lambda *_: None
+
+    @property
+    def followed(self) -> frozenset[NodeKey]:
+        """The keys whose records count wherever they come from."""
+        return self.chosen or self.sources.keys
+
+
+async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[Wanted, ...]:
+    """Resolves one TARGET to blobs. The result is empty for a directory that is already up to date.
+
+    A name means the published blob even if a file or directory of that name exists, since the user wants to update it.
+    Only a path that is not a known name can count as the result of an earlier pull of pointer files.
+
+    Raises:
+        UsageError: the text has none of the five forms of a TARGET.
+        NotFoundError, TemporaryError: there is no such file, no source knows the name, or no source answered.
+        PolicyError: no accepted key signed the name, or it has expired.
+    """
+    with map_os_errors(f"cannot use {str(cwd / text)!r}"):
+        target = await asyncio.to_thread(read_target, text, cwd=cwd)
+    if target.kind == "file":
+        return (await asyncio.to_thread(file_there, target.path, store),)
+    if target.kind != "name":
+        return target.wanted
+    is_known = bool(await asyncio.to_thread(store.names, text))
+    if not is_known:
+        short = await asyncio.to_thread(find_short, store, text) or await _short_elsewhere(text, names)
+        if short is not None:
+            return (short,)
+    try:
+        return (await _from_name(text, store, names),)
+    except NotFoundError:
+        here = None if is_known else await asyncio.to_thread(_pulled_to, target.path, store)
+        if here is None:
+            raise
+        return here
+
+
+def _pulled_to(path: Path, store: Store) -> tuple[Wanted, ...] | None:
+    """Resolves a path that turned out not to be a name. Returns None if no pull created anything there."""
+    if not path.exists():
+        return None
+    if not path.is_dir():
+        return (file_there(path, store),)
+    is_tree = store.index.directory_at(path.absolute()) is not None
+    if not is_tree and any(store.at(each) is not None for each in files_below(path)):
+        return ()
+    return None
+
+
+async def _short_elsewhere(text: str, names: Names) -> Wanted | None:
+    """Resolves an oid prefix at the peers that the user named. No other peer is trusted to do that."""
+    if _SHORT.match(text) is None:
+        return None
+    for peer in names.sources.peers:
+        if str(peer) in names.sources.strangers:
+            continue
+        with suppress(MegalfsError):
+            meant = await names.hub.calls.ask(peer, "meaning", WantedMeaning(text.lower()), Meant)
+            oid = Oid.parse(meant.oid)
+            if str(oid).startswith(text.lower()) and name_fault(meant.name) is None:
+                return Wanted(oid=oid, name=meant.name, kind="tree" if meant.kind == "tree" else "blob")
+    return None
+
+
+async def _from_name(text: str, store: Store, names: Names) -> Wanted:
+    signed = await newest(parse_name(text), store, names)
+    name, record = signed.record.name, signed.record
+    return Wanted(
+        oid=record.oid,
+        name=name.rpartition("/")[2],
+        size=record.size,
+        manifest=record.manifest,
+        kind=record.kind,
+        sources=Sources(keys=frozenset({signed.key})),
+        note=f"{escape_for_terminal(name)} is {record.oid}, signed by {signed.key} (seq {record.seq})",
+    )
+
+
+async def newest(
+    name: str, store: Store, names: Names, *, is_polling: bool = False, has_fallback: bool = False
+) -> SignedName:
+    """Finds the newest acceptable record of a name, and saves it in the store.
+
+    Args:
+        is_polling: the caller will ask again. So the LAN is asked for newer records even if one is known, and any
+            answer about a known name ends the wait for overdue nodes.
+        has_fallback: the caller can do without this name, so any answer ends that wait.
+
+    Raises:
+        NotFoundError, TemporaryError: no source knows the name, or no source answered.
+        PolicyError: no accepted key signed it, several did and disagree, or it has expired.
+    """
+    signed = _choose(name, await _heard(name, store, names, is_polling=is_polling, has_fallback=has_fallback))
+    await asyncio.to_thread(_follow, signed, store)
+    return signed
+
+
+def _follow(signed: SignedName, store: Store) -> None:
+    """Keeps a record in the store; raises PolicyError when it expired, or is older than one that was followed."""
+    record, shown = signed.record, escape_for_terminal(signed.record.name)
+    now = time.time()  # noqa: TID251 - compared with the publisher's date
+    if record.is_withdrawn:
+        store.put_name(signed)  # so that peers learn of the withdrawal from this node
+        at = time.strftime("%Y-%m-%d", time.gmtime(record.seq))
+        raise WithdrawnError(f"the name '{shown}' was withdrawn by its publisher on {at}")
+    if record.is_expired(now):
+        end, today = (time.strftime("%Y-%m-%d", time.gmtime(at)) for at in (record.expires, now))
+        raise PolicyError(
+            f"the name '{shown}' has expired: it was signed until {end}, and this machine's clock says {today}",
+            hint="set the clock, or publish it again",
+        )
+    known = store.name(signed.key, record.name)
+    if known is not None and known.record.seq > record.seq:
+        raise PolicyError(
+            f"the name '{shown}' went back from seq {known.record.seq} to {record.seq}",
+            hint="a source serves an old record; ask another peer",
+        )
+    if known != signed:
+        store.put_name(signed)
+
+
+async def _heard(
+    name: str, store: Store, names: Names, *, is_polling: bool, has_fallback: bool
+) -> list[SignedName]:
+    """The acceptable records from the store and from other sources. Raises like `newest` if there are none."""
+    own = store.root.public_key()
+    found = [
+        record
+        for record in await asyncio.to_thread(store.names, name)
+        if record.key in names.followed or record.key == own
+    ]
+    known_here = {signed.key: signed.record.seq for signed in found}
+    asked = _Asked(name, names, store.root, found, is_any_enough=has_fallback or (is_polling and bool(found)))
+    # A peer that the user named may be the publisher, and the only one with the newest record.
+    found += (of_peers := await asked.ask(names.sources.peers, "peer", awaits_all=not is_polling))
+    if is_polling or not found:
+        found += await asked.ask_neighbours(asks_all=is_polling)
+    found += await asked.ask(map(place_of, names.sources.trackers), "tracker", is_optional=bool(of_peers))
+    buckets = [each for each in names.sources.origins if each.startswith(S3_SCHEME)]
+    found += await asked.ask_buckets(buckets, has_record=bool(found))
+    if not found:
+        raise asked.failure()
+    shown = escape_for_terminal(name)
+    for key, place in asked.unaccepted.items():
+        if key != own:
+            names.doubts(f"{place} has '{shown}' signed by {key}, which is not trusted here")
+    if any(each.record.seq < known_here.get(each.key, 0) for each in found):
+        names.doubts(f"a source offers an older '{shown}' than is known here")
+    return found
+
+
+class _Asked:
+    """The answers of all sources that were asked for one name."""
+
+    def __init__(
+        self, name: str, names: Names, root: Root, known: Sequence[SignedName], *, is_any_enough: bool
+    ) -> None:
+        """
+        Args:
+            is_any_enough: an answer without a record also ends the wait for overdue nodes.
+        """
+        self._root = root
+        self._known = [signed.encode() for signed in known]
+        self._name = name
+        self._names = names
+        self._is_any_enough = is_any_enough
+        self._answered: set[HostPort | str] = set()
+        self._errors: dict[HostPort | str, MegalfsError] = {}
+        # Untrusted keys that also signed the name, each with the source of its record.
+        self.unaccepted: dict[NodeKey, HostPort | str] = {}
+
+    async def ask(
+        self,
+        places: Iterable[HostPort],
+        role: Literal["peer", "neighbour", "tracker"],
+        *,
+        awaits_all: bool = False,
+        is_optional: bool = False,
+    ) -> list[SignedName]:
+        """The acceptable records at some nodes.
+
+        A tracker also returns the records that other nodes announced to it. The own records of a peer that the user
+        named are accepted under any key.
+        """
+        names, found, is_tracker = self._names, list[SignedName](), role == "tracker"
+        keys = names.followed if is_tracker else frozenset[NodeKey]()
+
+        async def ask(place: HostPort) -> list[SignedName]:
+            records = await names.questions.ask(
+                place, self._name, keys=keys, is_any=is_tracker, known=self._known
+            )
+            is_believed = role == "peer" and str(place) not in names.sources.strangers
+            return self._accepted(place, records, is_believed=is_believed)
+
+        def is_enough(records: list[SignedName]) -> bool:
+            return not awaits_all and (self._is_any_enough or bool(records))
+
+        answers = await ask_all(names.hub, places, ask, is_enough=is_enough, is_optional=is_optional)
+        for place, answer in answers.items():
+            if isinstance(answer, MegalfsError):
+                self._failed(place, answer)
+            else:
+                found += answer
+        return found
+
+    async def ask_neighbours(self, *, asks_all: bool) -> list[SignedName]:
+        """The acceptable records on the LAN. The first node to be discovered may be behind a firewall."""
+        found, overdue = list[SignedName](), list[HostPort]()
+        async for places in self._names.neighbours():
+            found += await self.ask(places, "neighbour", is_optional=True)
+            overdue += [place for place in places if isinstance(self._errors.get(place), OverdueError)]
+            if found and not asks_all:
+                break
+        if found or (self._is_any_enough and self._answered):
+            return found
+        return await self.ask(overdue, "neighbour")
+
+    async def ask_buckets(self, urls: Sequence[str], *, has_record: bool) -> list[SignedName]:
+        """The acceptable records in some buckets.
+
+        A bucket may be the only source of the newest record. So the wait is limited to BUCKET_S only if another source
+        has answered, and the caller has a record or can do without one.
+        """
+        found, now = list[SignedName](), asyncio.get_running_loop().time
+        until = now() + BUCKET_S
+        pending = {asyncio.create_task(self._ask_bucket(url)): url for url in urls}
+        try:
+            while pending:
+                is_optional = self._answered and (has_record or found or self._is_any_enough)
+                timeout = until - now() if is_optional else None
+                done, _ = await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                if not done:
+                    break
+                for task in done:
+                    del pending[task]
+                    found += task.result()
+        finally:
+            for task in pending:
+                task.cancel()
+            await asyncio.gather(*pending, return_exceptions=True)
+        for url in pending.values():
+            self._failed(url, OverdueError(f"{url} has not answered in time"))
+        return found
+
+    async def _ask_bucket(self, url: str) -> list[SignedName]:
+        try:
+            records = await lookups_of(url).run(lambda: Bucket(url).records(self._name, self._names.followed))
+            return self._accepted(url, records)
+        except MegalfsError as error:
+            log.info("%s: %s", url, error)
+            self._failed(url, error)
+            return []
+
+    def _failed(self, place: HostPort | str, error: MegalfsError) -> None:
+        self._errors[place] = error
+        self._names.asked(place, error)
+
+    def _accepted(
+        self, place: HostPort | str, records: Sequence[bytes], *, is_believed: bool = False
+    ) -> list[SignedName]:
+        signed = [SignedName.parse(record, name=self._name) for record in records]
+        self._answered.add(place)
+        self._errors.pop(place, None)
+        self._names.asked(place, None)
+        trusted = [each for each in signed if each.key in self._names.followed]
+        if trusted or (is_believed and not self._names.chosen):
+            return trusted or signed
+        for each in signed:
+            self.unaccepted.setdefault(each.key, place)
+        return []
+
+    def failure(self) -> MegalfsError:
+        """Why there is no record to follow."""
+        shown = escape_for_terminal(self._name)
+        if self.unaccepted:
+            found = [f"{key} at {place}" for key, place in self.unaccepted.items()]
+            return PolicyError(
+                f"'{shown}' is published, but under no key that you accepted: {', '.join(found[:SHOWN_MAX])}",
+                hint=f"if you trust that key: --key {next(iter(self.unaccepted))}, or trusted_keys in the settings",
+            )
+        if not (self._answered or self._errors):
+            return NotFoundError(
+                f"no file, link, oid or known name: '{shown}'",
+                hint=_hint(self._name, "name a node that knows it with --peer or --tracker"),
+            )
+        errors = list(self._errors.values())
+        if errors and all(isinstance(error, NotAuthorisedError) for error in errors):
+            refusing = [error for place, error in self._errors.items() if isinstance(place, str)]
+            return (refusing or [not_listed(self._root, "every node that was asked for the name")])[0]
+        if not self._answered and all(error.is_retryable for error in errors):
+            return TemporaryError(f"no source could be asked for the name '{shown}': {errors[-1]}")
+        given = f"on the machine that has the file, run megalfs publish PATH --name {shlex.quote(shown)}"
+        return NotFoundError(
+            f"none of the sources asked knows the name '{shown}'", hint=_hint(self._name, given)
+        )
+
+
+def _hint(text: str, otherwise: str) -> str:
+    """A hint for an unknown name, which may have been meant as an oid or a Hub model."""
+    if _SHORT.match(text):
+        return (
+            f"an oid has 64 digits, this has {len(text)}; use --peer to get the rest from a node that has it"
+        )
+    if _MODEL.match(text):
+        return f"a model of the Hugging Face Hub is {HF_SCHEME}{text}"
+    return otherwise
+
+
+def _choose(name: str, found: Sequence[SignedName]) -> SignedName:
+    """The newest record. Raises PolicyError if two keys disagree, since the user must choose."""
+    newest: dict[NodeKey, SignedName] = {}
+    for each in found:
+        known = newest.get(each.key)
+        if known is None or each.record.seq > known.record.seq:
+            newest[each.key] = each
+        elif each.record.seq == known.record.seq and each.record != known.record:
+            raise PolicyError(f"{each.key} signed two records of '{escape_for_terminal(name)}' with one seq")
+    # A publisher that withdrew the name leaves it to the other trusted keys.
+    newest = {key: each for key, each in newest.items() if not each.record.is_withdrawn} or newest
+    if len({each.record.oid for each in newest.values()}) > 1:
+        keys = ", ".join(str(key) for key in sorted(newest))
+        raise PolicyError(
+            f"several keys signed '{escape_for_terminal(name)}' for different blobs: {keys}",
+            hint="choose one with --key, or leave one in trusted_keys",
+        )
+    return max(newest.values(), key=lambda each: each.record.seq)

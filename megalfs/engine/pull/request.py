@@ -1,0 +1,117 @@
+"""The inputs and results of a pull, as plain values.
+
+`PullOptions` and `PullSummary` describe a whole command. `PullRequest` describes one blob.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
+
+from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.disk.target import Directory
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import ManifestId, Oid
+from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.protocol.tally import Tally
+from megalfs.hub.core.excerpt import Share
+
+if TYPE_CHECKING:
+    from asyncio import Task
+
+    from megalfs.hub.pull.target import HfAccess
+
+WAIT_PEERS_S = 10.0
+"""How long to wait for a first source."""
+WAIT_LOST_S = 90.0
+"""How long to wait for a lost source that had sent data. Machines, containers and switches restart in this time."""
+
+
+class Located(Struct, frozen=True):
+    """The known URLs and manifests of one blob. Each URL has headers that are sent only to that URL.
+
+    Attributes:
+        late: the answers of overdue servers. They are empty if a server fails.
+    """
+
+    origins: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    manifests: tuple[Manifest, ...] = ()
+    late: tuple[Task[Located], ...] = ()
+
+    def __or__(self, other: Located) -> Located:
+        origins = {**self.origins, **other.origins}
+        return Located(origins, self.manifests + other.manifests, self.late + other.late)
+
+
+class PullOptions(Struct, frozen=True, kw_only=True):
+    """The options of a pull command, apart from its targets.
+
+    Attributes:
+        unedited: a directory whose files are never edited, so identical files in it may share an inode.
+        hf: the Hub that `hf://` means, and the cache of its clients.
+        share: the parts to pull of the models that `hf://` names.
+        admit: called with a tree's blobs and their sizes before any is fetched. May raise SpaceError.
+        is_secret: all blobs belong to a gated or private model.
+        contents: the proven bytes of small blobs that the caller has read already.
+    """
+
+    dest: Path | None = None
+    is_dest_directory: bool = False  # DEST was typed with a trailing slash
+    sources: Sources = field(default_factory=Sources)
+    located: Mapping[Oid, Located] = field(default_factory=dict)
+    force: bool = False
+    wait_peers_s: float = WAIT_PEERS_S
+    wait_lost_s: float = WAIT_LOST_S
+    linger_s: float = 0.0
+    listen: HostPort | None = None
+    proxies: Mapping[str, str] = field(default_factory=dict)
+    unedited: Path | None = None
+    admit: Callable[[Mapping[Oid, int]], Awaitable[None]] | None = None
+    hf: HfAccess | None = None
+    share: Share = field(default_factory=Share)
+    is_secret: bool = False
+    contents: Mapping[Oid, bytes] = field(default_factory=dict)
+
+
+class PulledFile(Struct, frozen=True):
+    """One file, whole and proven at its place."""
+
+    oid: Oid
+    path: Path
+    size: int
+
+
+class PullSummary(Struct, frozen=True):
+    """What a command did."""
+
+    files: list[PulledFile]
+    tally: Tally
+    seconds: float
+    notes: list[str] = field(default_factory=list)
+
+
+class PullRequest(Struct, frozen=True, kw_only=True):
+    """One blob and its target. At the end, `may_replace` decides whether an existing file may be replaced."""
+
+    oid: Oid
+    target: Path
+    name: str
+    in_tree: str = ""  # the file's path in its tree
+    size: int | None = None
+    manifest: ManifestId | None = None
+    sources: Sources = field(default_factory=Sources)
+    located: Located = field(default_factory=Located)
+    below: Directory | None = None  # the directory of the target's tree
+    may_replace: Callable[[], bool] = lambda: False
+    is_executable: bool = False
+    wait_peers_s: float = WAIT_PEERS_S
+    wait_lost_s: float = WAIT_LOST_S
+    is_shared: bool = True
+    is_secret: bool = False  # of a gated or private model, so foreign trackers are not asked
+    uses_lan: bool = False
+    wait_answered_s: float = float("inf")  # replaces `wait_peers_s` once all known sources have answered
+    waits: bool = True  # False: fail as soon as all known sources have answered without an offer
+    syncs: bool = True  # sync before the rename, if the `durable` setting is on

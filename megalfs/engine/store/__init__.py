@@ -1,0 +1,1 @@
+"""A root: its index, its records, and who may read each blob."""

@@ -1,0 +1,60 @@
+"""The history of names: every record that this root has seen, in one file per name."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from typing import TYPE_CHECKING
+
+from megalfs.engine.disk.files import map_os_errors, optional_file, sync_later, write_atomic
+from megalfs.engine.protocol.names import SignedName
+from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.errors import MegalfsError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from megalfs.engine.store.root import Root
+
+log = logging.getLogger(__name__)
+
+HISTORY_BYTES_MAX = 256 << 10  # per name, about 400 versions; then the older half is dropped
+
+
+def _history(root: Root, name: str) -> Path:
+    return root.host / "name-history" / hashlib.sha256(name.encode()).hexdigest()
+
+
+def has_history(root: Root, name: str) -> bool:
+    """Whether the name has a history file."""
+    return _history(root, name).exists()
+
+
+def remember_name(root: Root, signed: SignedName) -> None:
+    """Appends a record to its name's history."""
+    path = _history(root, signed.record.name)
+    with map_os_errors(f"cannot write {str(path)!r}"):
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        with path.open("ab") as file:
+            file.write(signed.encode() + b"\n")
+            size = file.tell()
+        if size > HISTORY_BYTES_MAX:
+            lines = path.read_bytes().splitlines(keepends=True)
+            write_atomic(path, b"".join(lines[len(lines) // 2 :]), durable=True)
+    sync_later(path)
+
+
+def read_history(root: Root, name: str) -> list[SignedName]:
+    """The stored records of a name, oldest first. Damaged records are skipped."""
+    lines = []
+    with optional_file(path := _history(root, name)):
+        lines = path.read_bytes().splitlines()
+    found = {}
+    for line in lines:
+        try:
+            signed = SignedName.parse(line, name=name)
+        except MegalfsError as error:  # a crash while it was written
+            log.info("skipped a damaged line in the history of '%s': %s", escape_for_terminal(name), error)
+        else:
+            found[signed.signature] = signed
+    return list(found.values())

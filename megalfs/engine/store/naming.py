@@ -1,0 +1,118 @@
+"""Signs and withdraws names, and lists their earlier records.
+
+A record's `seq` is the signing time in seconds, or the previous `seq` plus one. `expires` counts from `seq`. So a
+publisher whose clock is behind does not replace a valid record by one that has expired on all other machines.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from megalfs.engine.protocol.names import NameRecord, SignedName, parse_name
+from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.engine.store.name_history import has_history, read_history, remember_name
+from megalfs.errors import NotFoundError, UsageError
+
+if TYPE_CHECKING:
+    from megalfs.engine.store.blobs import Store
+
+log = logging.getLogger(__name__)
+
+NAME_LIFE_S = 366 * 86400  # a name expires a year after it was last published
+CLOCK_S = 60  # clocks of machines differ by seconds
+CLOCK_SET_S = 1_735_689_600  # 2025-01-01; an earlier date comes from a clock that was never set
+
+
+def sign_name(
+    store: Store,
+    meaning: NameRecord,
+    *,
+    is_withdrawn: bool = False,
+    send: Callable[[SignedName], None] | None = None,
+) -> SignedName:
+    """Signs and stores the next record of a name.
+
+    Args:
+        meaning: supplies name, oid, size, manifest and kind. Its dates are ignored.
+        is_withdrawn: withdraw the name, by a record that is already expired.
+        send: gets the record first. If it raises, nothing changes here, and the command can be repeated.
+    """
+    private = store.root.load_or_create_key()
+    known = store.name(private.public, meaning.name)
+    now_s = int(time.time())  # noqa: TID251 - a record's dates are read on other machines
+    if known is not None and known.record.seq > now_s + CLOCK_S:
+        log.warning(
+            "this machine's clock is behind, or was ahead earlier: it says %s, and '%s' was published at %s",
+            _date(now_s),
+            escape_for_terminal(meaning.name),
+            _date(known.record.seq),
+        )
+    elif now_s < CLOCK_SET_S and not is_withdrawn:
+        log.warning(
+            "this machine's clock says %s, so others will refuse '%s' as expired; set the clock and publish again",
+            _date(now_s),
+            escape_for_terminal(meaning.name),
+        )
+    # Using the clock keeps a root that lost its records from restarting below a seq that peers have seen.
+    seq = max(now_s, known.record.seq + 1 if known is not None else 0)
+    record = NameRecord(
+        name=meaning.name,
+        oid=meaning.oid,
+        size=meaning.size,
+        manifest=meaning.manifest,
+        kind=meaning.kind,
+        seq=seq,
+        expires=min(seq, now_s) if is_withdrawn else seq + NAME_LIFE_S,
+    )
+    signed = SignedName.sign(private, record)
+    if send is not None:
+        send(signed)
+    if known is not None and not has_history(store.root, meaning.name):
+        remember_name(store.root, known)  # signed by a release that kept no history
+    store.put_name(signed)
+    return signed
+
+
+def _date(at: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at))
+
+
+def withdraw_name(store: Store, name: str, *, send: Callable[[SignedName], None] | None = None) -> SignedName:
+    """Withdraws a name that this root published. Machines keep the files that they have.
+
+    Raises:
+        NotFoundError: this root has not published the name.
+    """
+    return sign_name(store, published_record(store, name), is_withdrawn=True, send=send)
+
+
+def is_published(store: Store, name: str) -> bool:
+    """Whether this root has published a name and has not withdrawn it. Any text may be passed."""
+    try:
+        parse_name(name)
+    except UsageError:
+        return False
+    known = store.name(store.root.public_key(), name)
+    return known is not None and not known.record.is_withdrawn
+
+
+def published_record(store: Store, name: str) -> NameRecord:
+    """Returns the current record of a name that this root published.
+
+    Raises:
+        NotFoundError: there is none, or it is withdrawn.
+    """
+    known = store.name(store.root.public_key(), name)
+    if known is None or known.record.is_withdrawn:
+        raise NotFoundError(
+            f"the name '{escape_for_terminal(name)}' is not published here", hint="megalfs ls"
+        )
+    return known.record
+
+
+def known_records(store: Store, name: str) -> list[SignedName]:
+    """Returns every record of a name that this root has seen, oldest first."""
+    return list(dict.fromkeys([*read_history(store.root, name), *store.names(name)]))

@@ -1,0 +1,700 @@
+"""A root is the directory with one host's key, token, index and sidecars.
+
+A root belongs to one host. 64 machines that mount one home directory must not share a key, a database and a socket. A
+root counts as shared if it is on a network file system, or another machine is using it. Then each host's files are in
+`hosts/<machine-id>/`. A shared root keeps its index and socket in a local directory that only this user can read.
+
+A reinstalled machine that kept its disk, or a container with a new id, takes over the whole root. It uses the id of the
+machine that created the root, so that process records stay comparable.
+
+    root.json                     version, the creating machine, and the machine that uses it `now`, if different
+    manifests/<oid>/<manifest id> from `publish` and `pull`; `.sig` beside it; shared by all hosts
+    blobs/<oid>                   small blobs that have no file of their own (trees); shared by all hosts
+    key.pem token node.json       per host; also pull-PID.json and tracker-PID.json for running processes
+    node.spare                    per host: the record of a stopped node; a start on a full disk reuses its room
+    node-PID-ADDRESS.json         per host: a further node of the process in node.json
+    settings-sources.json         per host: the files that last set `keep` and `allow_keys`
+    places/<oid>.json names/      per host: the files of each blob, signed names and the highest seq seen
+    places/small-1.log            per host: files and manifests of all small blobs
+    found/ found-1.log            per host: the files that were there before megalfs
+    pushed-1.log                  per host: the objects that must stay, since they were pushed to or from its node
+    hub-lists/                    per host: the large files of each Hub commit that a client has loaded
+    hub-directories/              the commit and files of each `pull hf://... -o DIR`; shared by all hosts
+    index.sqlite                  per host, local; may be deleted and rebuilt at any time
+"""
+
+from __future__ import annotations
+
+import atexit
+import base64
+import fcntl
+import os
+import re
+import stat
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Self
+
+from msgspec import Struct
+
+from megalfs.config import ANOTHER_ROOT
+from megalfs.engine.disk.files import (
+    DISK_FAILURES,
+    Json,
+    call_libc,
+    is_network_file_system,
+    leave_to_owner,
+    map_os_errors,
+    mapped_error,
+    nonce,
+    overwrite_json,
+    read_json,
+    real_path,
+    unlock,
+    write_atomic,
+    write_json,
+    write_new,
+)
+from megalfs.engine.disk.owner import Owner, machine_id
+from megalfs.errors import (
+    BusyError,
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    PolicyError,
+    SpaceError,
+    StoreError,
+    UsageError,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.protocol.node_key import NodeKey
+    from megalfs.engine.protocol.signing import SigningKey
+
+ROOT_VERSION = 1
+_LOCAL_BASES = ("/var/tmp", "/tmp")  # noqa: S108 - owner and mode of what is made there are checked
+MOVED = "moved"  # this file exists until we have checked whether another machine has the same key
+LOCK = "node.lock"
+_HOST_LINK = "host"  # in a local directory: a symlink whose text says which host of which root uses it
+PROBE_BYTES = 64 << 10
+REPOS_NAME = "repos.sqlite"  # in the host's directory; see repos.py
+KEY_BYTES = 32
+TOKEN_BYTES = 32
+# An Ed25519 key in PKCS#8 is this prefix plus the 32-byte seed (RFC 8410). So openssl reads key.pem, and we need no
+# library to write it.
+_PKCS8_PREFIX = bytes.fromhex("302e020100300506032b657004220420")
+_PEM = re.compile(r"-----BEGIN PRIVATE KEY-----\s+([A-Za-z0-9+/=\s]+)-----END PRIVATE KEY-----\s*\Z")
+
+
+class RunningNode(Struct, frozen=True):
+    """The node that runs on a root, as `node.json` tells other processes."""
+
+    owner: Owner
+    http_port: int
+    quic_port: int
+    listen: str
+    reached: tuple[str, ...] = ()  # addresses at which peers have reached it, nearest first
+
+
+class Root(Struct, frozen=True):
+    """The directories of one root, as this host sees them."""
+
+    path: Path
+    host: Path
+    local: Path
+    machine: str
+
+    @classmethod
+    def open(
+        cls,
+        path: Path,
+        *,
+        create: bool,
+        machine: str | None = None,
+        is_network: bool | None = None,
+        local_base: Path | None = None,
+    ) -> Self:
+        """Opens the root at `path`.
+
+        Args:
+            machine: instead of this machine's id (tests).
+            is_network: instead of asking statfs (tests, and file systems that hide what they are).
+            local_base: instead of /var/tmp/megalfs-UID, where the index lives when `path` is shared.
+
+        Raises:
+            NotFoundError: there is no root and `create` is false.
+            PolicyError: the directory is of a newer version.
+            StoreError, UsageError: it cannot be used.
+        """
+        path = path.absolute()
+        machine = machine or machine_id()
+        try:
+            with map_os_errors(f"cannot use the root {str(path)!r}"):
+                return cls._open(path, machine, is_network, local_base, create=create)
+        except MegalfsError as error:
+            error.hint = f"{error.hint}; or {ANOTHER_ROOT}" if error.hint else ANOTHER_ROOT
+            raise
+
+    @classmethod
+    def _open(
+        cls, path: Path, machine: str, is_network: bool | None, local_base: Path | None, *, create: bool
+    ) -> Self:
+        is_damaged = (path / "manifests").is_dir()
+        maker = _read_marker(path, machine) or (_make(path, machine) if create or is_damaged else None)
+        if maker is None:
+            raise NotFoundError(
+                f"no megalfs root at {str(path)!r}", hint="megalfs publish, seed or auth init creates one"
+            )
+        network = is_network_file_system(path) if is_network is None else is_network
+        if not network and maker != machine and not (path / "hosts" / machine).exists():
+            maker = _take_over(path, maker, machine)
+        was_on_network = not (path / "places").exists() and (path / "hosts" / machine).exists()
+        if not network and maker == machine and not was_on_network:
+            root = cls(path, path, path, _read_marker(path) or machine)
+        else:
+            host = path / "hosts" / machine
+            local = (
+                _local_directory(path, host, local_base) if local_base else next(_private(path, host), host)
+            )
+            root = cls(path, host, local, machine)
+        if not root.is_read_only:
+            root._make_directories()
+        if os.geteuid() == 0 and path.stat().st_uid:
+            atexit.unregister(_leave_all_to_owner)
+            atexit.register(_leave_all_to_owner, path)
+        return root
+
+    def other_local_directories(self) -> Iterator[Path]:
+        """Fallback directories for the index if `local` fails. They are private to this machine and user."""
+        return (directory for directory in _private(self.path, self.host) if directory != self.local)
+
+    def local_directory_in(self, base: Path) -> Path:
+        """This host's private directory in `base`. It is made again if it was removed."""
+        return _local_directory(self.path, self.host, base)
+
+    def _make_directories(self) -> None:
+        if self.host != self.path:
+            (self.path / "hosts").mkdir(mode=0o700, exist_ok=True)
+            self.host.mkdir(mode=0o700, exist_ok=True)
+        for directory in (self.manifests, self.blobs, self.places, self.names, self.partials):
+            directory.mkdir(mode=0o700, exist_ok=True)
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether the root is read-only for this host, such as a snapshot or a read-only mount."""
+        if os.access(self.host, os.W_OK):  # one call is usually enough, and each query of the index asks
+            return False
+        if call_libc("access", os.fsencode(self.host), os.W_OK) in {0, *DISK_FAILURES}:
+            return False  # `os.access` hides that the disk has failed
+        return self.host.exists() or not os.access(self.path, os.W_OK)
+
+    def check_writable(self) -> None:
+        """Raises NotAuthorisedError for a root that can only be read."""
+        if self.is_read_only:
+            raise NotAuthorisedError(f"the root {str(self.path)!r} is read-only", hint=ANOTHER_ROOT)
+
+    def check_room(self) -> None:
+        """Raises SpaceError if the root cannot take a few records. Only a write reveals a full quota."""
+        from tempfile import TemporaryFile
+
+        with (
+            map_os_errors(f"cannot write to the root {str(self.path)!r}"),
+            TemporaryFile(dir=self.host) as probe,
+        ):
+            probe.write(bytes(PROBE_BYTES))
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether other hosts may use the same directory."""
+        return self.host != self.path
+
+    @property
+    def manifests(self) -> Path:
+        """One directory per blob, one file per manifest."""
+        return self.path / "manifests"
+
+    @property
+    def blobs(self) -> Path:
+        """Small blobs that megalfs created itself."""
+        return self.path / "blobs"
+
+    @property
+    def places(self) -> Path:
+        """The records of each blob's files. Paths, devices and inodes are valid on one host only."""
+        return self.host / "places"
+
+    @property
+    def names(self) -> Path:
+        """Signed name records."""
+        return self.host / "names"
+
+    @property
+    def partials(self) -> Path:
+        """One file for each directory that a partial was made in, so that `gc` finds them."""
+        return self.host / "partials"
+
+    @property
+    def groups(self) -> Path:
+        """One file for each group of small files that is being written."""
+        return self.host / "groups"
+
+    @property
+    def index(self) -> Path:
+        """The SQLite file."""
+        return self.local / "index.sqlite"
+
+    def has_blob_at(self, path: Path) -> bool:
+        """Whether a file is in `blobs`. Behind a symlink, the index may have either path of that directory."""
+        return len(path.name) == 64 and (path.parent == self.blobs or path.parent == real_path(self.blobs))
+
+    def blob_path(self, oid: Oid) -> Path:
+        """The path of a blob that is not a user's file, such as a tree."""
+        return self.blobs / str(oid)
+
+    def owner(self) -> Owner:
+        """This process, as sidecars name it."""
+        return Owner.here(self.machine)
+
+    def check(self) -> None:
+        """Checks that the root still exists and is writable.
+
+        Raises:
+            StoreError: the root was unmounted or made read-only. It is never recreated under the mount point.
+        """
+        with map_os_errors(f"the root {str(self.path)!r} is gone or read-only"):
+            if _read_marker(self.path) is None:
+                raise StoreError(f"the root {str(self.path)!r} is gone")
+            if not os.access(self.host, os.W_OK):
+                raise StoreError(f"the root {str(self.path)!r} cannot be written")
+
+    # The key, and the token of local programs.
+
+    def load_key(self) -> SigningKey | None:
+        """The key of this host, or None before `create_key`.
+
+        Raises:
+            PolicyError: others can read the file.
+            StoreError: it does not hold an Ed25519 key.
+        """
+        path = self.host / "key.pem"
+        with map_os_errors(f"cannot read the key {str(path)!r}"):
+            try:
+                text = path.read_text(encoding="ascii", errors="replace")
+            except FileNotFoundError:
+                return None
+            _check_private(path)
+        return _key_of(_seed_of(text, path))
+
+    def create_key(self) -> SigningKey:
+        """Makes the key of this host.
+
+        Raises:
+            BusyError: there is one already; a key is never replaced.
+        """
+        path = self.host / "key.pem"
+        seed = os.urandom(KEY_BYTES)
+        body = base64.b64encode(_PKCS8_PREFIX + seed).decode()
+        pem = f"-----BEGIN PRIVATE KEY-----\n{body}\n-----END PRIVATE KEY-----\n".encode()
+        with map_os_errors(f"cannot write the key {str(path)!r}"):
+            if not write_new(path, pem):
+                raise BusyError(f"there is a key already: {str(path)!r}", hint="megalfs auth show prints it")
+        return _key_of(seed)
+
+    def load_or_create_key(self) -> SigningKey:
+        """The key of this host, made when there is none; two processes at once get the same one."""
+        key = self.load_key()
+        if key is None:
+            with suppress(BusyError):
+                return self.create_key()
+            key = self.load_key()
+        assert key is not None
+        return key
+
+    def public_key(self) -> NodeKey:
+        """This host's public key. The key is created if missing; later calls read it without cryptography."""
+        from megalfs.engine.protocol.node_key import NodeKey
+
+        path = self.host / "key.pub"
+        with suppress(OSError, UnicodeDecodeError, UsageError):
+            secret = (self.host / "key.pem").stat()  # a restored key keeps its mtime
+            if path.stat().st_mtime_ns >= max(secret.st_mtime_ns, secret.st_ctime_ns):
+                return NodeKey.parse(path.read_text(encoding="ascii").strip())
+        public = self.load_or_create_key().public
+        if self.is_read_only:
+            return public
+        with suppress(OSError):  # it is only a cache, and the disk may be full
+            write_atomic(path, f"{public}\n".encode("ascii"))
+        return public
+
+    def token(self) -> str:
+        """The secret that local programs send to the node (64 hex digits), made on first use."""
+        path = self.host / "token"
+        with map_os_errors(f"cannot use the token {str(path)!r}"):
+            if not path.exists():
+                write_new(path, os.urandom(TOKEN_BYTES).hex().encode() + b"\n")
+            _check_private(path)
+            token = path.read_text(encoding="ascii", errors="replace").strip()
+        if not re.fullmatch(r"[0-9a-f]{64}", token):
+            raise StoreError(
+                f"damaged token file: {str(path)!r}", hint="delete it; the next start makes a new one"
+            )
+        return token
+
+    # A root that moved to another machine.
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether another machine may have the same key: the root was taken over and not checked since."""
+        return (self.host / MOVED).exists()
+
+    def keep_key(self) -> None:
+        """Records that no other machine has this key."""
+        (self.host / MOVED).unlink(missing_ok=True)
+
+    def renew_key(self) -> SigningKey:
+        """Creates a new key for this host. The old key file is kept, with the current time in its name."""
+        path = self.host / "key.pem"
+        with map_os_errors(f"cannot replace the key {str(path)!r}"):
+            if path.exists():
+                path.replace(path.with_name(f"key-{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}.pem"))
+            (self.host / "key.pub").unlink(missing_ok=True)
+            self.keep_key()
+        return self.create_key()
+
+    def earlier_keys(self) -> set[NodeKey]:
+        """The keys that `renew_key` has replaced."""
+        keys = set()
+        for path in self.host.glob("key-*.pem"):
+            with suppress(OSError, ValueError, StoreError):
+                keys.add(_key_of(_seed_of(path.read_text(encoding="ascii"), path)).public)
+        return keys
+
+    # The running node.
+
+    def write_node(
+        self, *, listen: str, http_port: int, quic_port: int = 0, reached: tuple[str, ...] = ()
+    ) -> None:
+        """Tells other processes where this one listens, and where others reach it.
+
+        Raises:
+            BusyError: another live process runs a node on this root.
+        """
+        with _recording:
+            running = self.read_node()
+            if running is not None and running.owner != self.owner():
+                raise BusyError(
+                    f"a node runs on this root already (pid {running.owner.pid})", hint="megalfs node stop"
+                )
+            if not self.is_shared and not _hold(self.host):
+                raise BusyError(
+                    "a node of another container runs on this root already", hint="stop that first"
+                )
+            path = self._node if running is None or running.listen == listen else self._further_node(listen)
+            record = self._record(listen, http_port, quic_port, reached)
+            try:
+                _write_record(path, record)
+            except SpaceError as error:
+                try:
+                    if not path.exists():
+                        self._spare.replace(path)
+                    overwrite_json(path, record)
+                except OSError:
+                    raise error from None
+
+    def _record(
+        self, listen: str, http_port: int, quic_port: int = 0, reached: tuple[str, ...] = ()
+    ) -> dict[str, Json]:
+        ports: dict[str, Json] = {"listen": listen, "http_port": http_port, "quic_port": quic_port}
+        return {"owner": self.owner().to_json(), **ports, "reached": list(reached)}
+
+    def write_pull(self, *, listen: str, http_port: int) -> Path:
+        """Records where other processes can query this pull's progress. The file is removed when it ends."""
+        path = self.host / f"pull-{os.getpid()}.json"
+        _write_record(path, self._record(listen, http_port))
+        return path
+
+    def read_pulls(self) -> list[RunningNode]:
+        """The pulls that run on this root. Records of killed pulls are removed."""
+        return self._read_all("pull-*.json")
+
+    def write_tracker(self, *, listen: str, http_port: int) -> Path:
+        """As `write_pull`, for a tracker. Several may run beside the node."""
+        path = self.host / f"tracker-{os.getpid()}.json"
+        _write_record(path, self._record(listen, http_port))
+        return path
+
+    def read_trackers(self) -> list[RunningNode]:
+        """The trackers that run on this root."""
+        return self._read_all("tracker-*.json")
+
+    def _read_all(self, pattern: str) -> list[RunningNode]:
+        found = []
+        for path in sorted(self.host.glob(pattern)):
+            running = self._read_running(path)
+            if running is not None:
+                found.append(running)
+            elif not self.is_read_only:
+                path.unlink(missing_ok=True)
+        return found
+
+    def read_node(self) -> RunningNode | None:
+        """The node that runs on this root, or None. The record of a killed node is ignored."""
+        return self._read_running(self._node)
+
+    def read_nodes(self) -> list[RunningNode]:
+        """As `read_node`, followed by the further nodes that its process runs on this root."""
+        with _recording:
+            return list(filter(None, [self.read_node(), *self._read_all("node-*.json")]))
+
+    def _read_running(self, path: Path) -> RunningNode | None:
+        document = read_json(path)
+        if document is None:
+            return None
+        owner = Owner.from_json(document.get("owner"))
+        listen, http, quic = (document.get(name) for name in ("listen", "http_port", "quic_port"))
+        if owner is None or not (isinstance(listen, str) and isinstance(http, int) and isinstance(quic, int)):
+            return None
+        reached = document.get("reached")
+        elsewhere = tuple(map(str, reached)) if isinstance(reached, list) else ()
+        return RunningNode(owner, http, quic, listen, elsewhere) if owner.is_alive(self.owner()) else None
+
+    def clear_node(self, listen: str | None = None) -> None:
+        """Forgets this process's node at `listen`, or the one in `node.json`. The process's next node replaces it."""
+        with _recording:
+            own = [each.listen for each in self.read_nodes() if each.owner == self.owner()]
+            if own and listen not in {None, own[0]}:
+                self._further_node(str(listen)).unlink(missing_ok=True)
+            elif len(own) > 1:
+                self._further_node(own[1]).replace(self._node)
+            else:
+                if own:
+                    try:
+                        self._node.replace(self._spare)
+                    except OSError:  # a full directory may take no new name
+                        self._node.unlink(missing_ok=True)
+                if (lock := _held.pop(self.host, None)) is not None:
+                    unlock(lock)
+                    os.close(lock)
+
+    def _further_node(self, listen: str) -> Path:
+        return self.host / f"node-{os.getpid()}-{listen.encode().hex()}.json"
+
+    @property
+    def _node(self) -> Path:
+        return self.host / "node.json"
+
+    @property
+    def _spare(self) -> Path:
+        return self.host / "node.spare"
+
+
+def _write_record(path: Path, record: dict[str, Json]) -> None:
+    with map_os_errors(f"cannot write {str(path)!r}"):
+        write_json(path, record)
+
+
+def is_root(directory: Path) -> bool:
+    """Whether a directory is a megalfs root, and so may contain keys."""
+    return (directory / "root.json").is_file() and (directory / "manifests").is_dir()
+
+
+def _read_marker(path: Path, machine: str | None = None) -> str | None:
+    """The machine that made the root, or None when there is no root here.
+
+    Args:
+        machine: returned instead when this is the one that uses the root now.
+    """
+    document = read_json(path / "root.json")
+    if document is None:
+        return None
+    version, maker = document.get("version"), document.get("machine")
+    if version != ROOT_VERSION or not isinstance(maker, str):
+        raise PolicyError(
+            f"the root {str(path)!r} has version {version!r}, this megalfs reads {ROOT_VERSION}",
+            hint="a newer megalfs wrote it: install that version again",
+        )
+    return machine if machine is not None and document.get("now") == machine else maker
+
+
+def _take_over(path: Path, maker: str, machine: str) -> str:
+    """Assigns a root on a local disk to this machine. Returns the machine that owns it afterwards.
+
+    The previous machine keeps the root while its node runs, since two containers may share one directory.
+    Every machine may use the records of a read-only root, since no node can start on it.
+    """
+    if not os.access(path, os.W_OK):
+        return machine
+    if _is_in_use(path):
+        return maker
+    marker, beside = path / "root.json", path / f".root.json.{nonce()}.tmp"
+    made = marker.stat()
+    write_json(beside, {"version": ROOT_VERSION, "machine": maker, "now": machine}, durable=True)
+    with suppress(OSError):  # the other hosts find their indexes by this time
+        os.utime(beside, ns=(made.st_atime_ns, made.st_mtime_ns))
+    beside.replace(marker)
+    if (path / "key.pem").exists():
+        (path / MOVED).touch(mode=0o600)
+    return machine
+
+
+def _is_in_use(path: Path) -> bool:
+    """Whether a node with another machine id runs on a root, as far as this process can tell."""
+    document = read_json(path / "node.json")
+    owner = None if document is None else Owner.from_json(document.get("owner"))
+    if owner is None:
+        return False
+    here = Owner.here(owner.machine)
+    if owner.boot != here.boot:  # it ran before this boot, or on the disk's previous machine
+        return False
+    if owner.pid_namespace == here.pid_namespace:
+        return owner.is_alive(here) is True
+    lock = path / LOCK
+    return not lock.exists() or not _hold(path, tries=True)
+
+
+_recording = threading.RLock()  # the nodes of one process run in separate threads
+_held: dict[Path, int] = {}  # the locks that this process holds
+
+
+def _hold(host: Path, *, tries: bool = False) -> bool:
+    """Locks a root for this process's node. False if another process has the lock. Only for local disks.
+
+    Args:
+        tries: only test whether the lock is free.
+    """
+    if host in _held:
+        return True
+    fd = os.open(host / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(fd)
+        return False
+    except OSError:  # a file system without locks
+        os.close(fd)
+        return True
+    if tries:
+        unlock(fd)
+        os.close(fd)
+    else:
+        _held[host] = fd
+    return True
+
+
+def _make(path: Path, machine: str) -> str:
+    marker = path / "root.json"
+    is_new = not path.exists()
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if is_new:
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            leave_to_owner(fd, path.parent)
+        finally:
+            os.close(fd)
+    content = f'{{"version": {ROOT_VERSION}, "machine": "{machine}"}}\n'.encode()
+    if not write_new(marker, content) and _read_marker(path) is None:  # else another process was first
+        with marker.open("rb"):  # it can be read, so it is damaged
+            pass
+        if (path / "hosts" / machine).exists():
+            return ""  # another machine created the root, and will repair the marker
+        write_atomic(marker, content)
+    return _read_marker(path) or machine
+
+
+def _leave_all_to_owner(root: Path) -> None:
+    """Applies `leave_to_owner` to the whole root. `write_atomic` does not cover directories and databases."""
+    for _, _, names, folder in os.fwalk(root):
+        leave_to_owner(folder, root)
+        for name in names:
+            with suppress(OSError):  # a link, a socket, or it is gone
+                # Open first, since the directory's owner could swap the file between the check and the chown.
+                fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=folder)
+                try:
+                    leave_to_owner(fd, root)
+                finally:
+                    os.close(fd)
+
+
+def _private(path: Path, host: Path) -> Iterator[Path]:
+    """The usable private directories for the index of the root at `path`."""
+    for base in _LOCAL_BASES:
+        try:
+            yield _local_directory(path, host, Path(f"{base}/megalfs-{os.getuid()}"))
+        except PolicyError:
+            continue
+        except OSError as error:
+            # If only the root has failed, other processes go on using this base.
+            if error.errno in DISK_FAILURES and Path(error.filename or base).is_relative_to(path):
+                raise mapped_error(error, f"cannot use the root {str(path)!r}") from error
+
+
+def _local_directory(path: Path, host: Path, base: Path) -> Path:
+    """A directory that is private to this machine and user, one for each host of a root.
+
+    A root that was removed and recreated gets a new directory. Release 0.1.0 names it after the root's path as typed,
+    and shares the index with us. So the first host takes that name, and marks the directory as its own.
+    """
+    import hashlib
+
+    made_at = str((path / "root.json").stat().st_mtime_ns)
+    usual, own = (
+        base / hashlib.sha256(os.fsencode(each / made_at)).hexdigest()[:16]
+        for each in (path, real_path(path) / "hosts" / host.relative_to(path).name)
+    )
+    _make_private(base)
+    if own.exists():
+        return _make_private(own)
+    is_new = not os.path.lexists(usual / "index.sqlite")
+    for other in sorted(base.iterdir()) if is_new else ():
+        if _host_of(other) == own.name:
+            return _make_private(other)
+    if is_new or host.exists():  # a new host has no access lists for the files of an existing index
+        _make_private(usual)
+        with suppress(OSError):  # it is marked already, or the disk is full
+            (usual / _HOST_LINK).symlink_to(own.name)
+        if _host_of(usual) in {own.name, None}:
+            return usual
+    return _make_private(own)
+
+
+def _host_of(local: Path) -> str | None:
+    with suppress(OSError):
+        return (local / _HOST_LINK).readlink().name
+    return None
+
+
+def _make_private(directory: Path) -> Path:
+    """Makes a directory, and checks its owner and mode. In /var/tmp, another user may have created it."""
+    with suppress(FileExistsError):
+        directory.mkdir(mode=0o700)
+    found = directory.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or stat.S_IMODE(found.st_mode) & 0o077:
+        raise PolicyError(
+            f"not a private directory of this user: {str(directory)!r}", hint="it must be yours, mode 0700"
+        )
+    return directory
+
+
+def _check_private(path: Path) -> None:
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if mode & 0o077:
+        raise PolicyError(f"others can read {str(path)!r} (mode {mode:04o})", hint=f"chmod 600 {path}")
+
+
+def _seed_of(text: str, path: Path) -> bytes:
+    found = _PEM.search(text)
+    raw = base64.b64decode(found[1]) if found else b""
+    if len(raw) != len(_PKCS8_PREFIX) + KEY_BYTES or not raw.startswith(_PKCS8_PREFIX):
+        raise StoreError(f"not an Ed25519 private key: {str(path)!r}")
+    return raw[len(_PKCS8_PREFIX) :]
+
+
+def _key_of(seed: bytes) -> SigningKey:
+    from megalfs.engine.protocol.signing import SigningKey
+
+    return SigningKey(seed)

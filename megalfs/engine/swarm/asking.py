@@ -1,0 +1,105 @@
+"""Asks nodes and buckets in such a way that a silent one does not delay the work."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from functools import lru_cache
+from typing import Any, TypeVar
+
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.threads import DaemonPool
+from megalfs.engine.protocol.sources import place_of
+from megalfs.engine.swarm.peers import OverdueError, PeerHub
+from megalfs.errors import MegalfsError
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+Node = TypeVar("Node", str, HostPort)  # a tracker's URL, or an address
+
+BUCKET_REQUESTS_MAX = 16
+# The wait for a bucket if another source can replace it. The first request also loads boto3 and the keys.
+BUCKET_S = 10.0
+
+
+class BucketLookups:
+    """The threads for one bucket's lookups. A lookup that hangs runs on for two minutes after it is cancelled."""
+
+    def __init__(self) -> None:
+        self._pool = DaemonPool(BUCKET_REQUESTS_MAX)
+        self._silent_since = math.inf
+
+    def is_overdue(self, waited_s: float) -> bool:
+        """Whether to stop waiting. The wait of earlier lookups counts, so a dead bucket delays only the first files."""
+        return max(waited_s, time.monotonic() - self._silent_since) > BUCKET_S
+
+    async def run(self, look_up: Callable[[], T]) -> T:
+        """Runs a lookup in a thread."""
+
+        def timed() -> T:
+            self._silent_since = min(self._silent_since, time.monotonic())
+            try:
+                return look_up()
+            finally:
+                self._silent_since = math.inf
+
+        return await self._pool.run(timed)
+
+
+@lru_cache(maxsize=64)
+def lookups_of(_bucket: str) -> BucketLookups:
+    """The lookups of this process at a bucket."""
+    return BucketLookups()
+
+
+async def ask_all(
+    hub: PeerHub,
+    nodes: Iterable[Node],
+    ask: Callable[[Node], Coroutine[Any, Any, T]],
+    *,
+    is_enough: Callable[[T], bool] = lambda _: True,
+    is_optional: bool = False,
+) -> dict[Node, T | MegalfsError]:
+    """Returns each node's answer or error, in the given order.
+
+    Once an answer is enough, the result for an overdue node is an OverdueError. All nodes are slow on a slow link, so
+    the wait lasts at least twice as long as that answer took.
+
+    Args:
+        is_optional: the caller can do without any answer, so an overdue node is never awaited.
+    """
+    now = asyncio.get_running_loop().time
+    began = now()
+    until = began if is_optional else math.inf
+
+    async def answer_of(node: Node) -> T | MegalfsError:
+        nonlocal until
+        try:
+            answer = await ask(node)
+        except MegalfsError as error:
+            log.info("%s: %s", node, error)
+            return error
+        if is_enough(answer):
+            until = min(until, 2 * now() - began)
+        return answer
+
+    places = {node: place_of(node) if isinstance(node, str) else node for node in nodes}
+    tasks = {node: asyncio.create_task(answer_of(node)) for node in places}
+    try:
+        while pending := {task: places[node] for node, task in tasks.items() if not task.done()}:
+            left_s = max(until - now(), *map(hub.patience_s, pending.values()))
+            timeout = None if left_s == math.inf else left_s
+            await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            if not left_s:
+                break
+        return {
+            node: task.result() if task.done() else OverdueError(f"{places[node]} has not answered in time")
+            for node, task in tasks.items()
+        }
+    finally:
+        for task in tasks.values():
+            task.cancel()
+        await asyncio.gather(*tasks.values(), return_exceptions=True)

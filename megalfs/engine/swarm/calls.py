@@ -1,0 +1,231 @@
+"""Remote calls between nodes, over their existing connection.
+
+    node.calls.serve("weather", Wanted, answer)          async def answer(asker: Asker, wanted: Wanted) -> Struct
+    found = await node.calls.ask(place, "weather", Wanted(...), Found)
+
+Requests and responses are Structs, sent as msgpack maps. Between different versions, an unknown field is skipped and a
+missing field gets its default. A message has at most 1 MiB; longer data needs a stream (`engine/net/peer/stream.py`). A
+handler's error is raised at the calling node. Every caller has proven its key and is allowed to connect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.peer.session import Session
+from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.net.threads import asker as asker_address
+from megalfs.engine.net.threads import wait_for_loop
+from megalfs.engine.protocol.codec import CALL_BYTES_MAX
+from megalfs.engine.protocol.messages import Answer, Call, Refuse
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.refusals import error_of, refusal_of
+from megalfs.errors import (
+    BusyError,
+    MegalfsError,
+    NotFoundError,
+    RemoteProtocolError,
+    TemporaryError,
+    UsageError,
+)
+
+ANSWER_S_MAX = 10.0
+OPEN_CALLS_MAX = 64  # per peer
+
+Question = TypeVar("Question", bound=Struct)
+Found = TypeVar("Found", bound=Struct)
+T = TypeVar("T")
+Digest32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
+"""A field for the raw bytes of an id or a key."""
+
+
+class OwnNodeError(RemoteProtocolError):
+    """The dialled address belongs to this process."""
+
+
+class DisconnectedError(TemporaryError):
+    """The session ended before the response. The node itself may still be reachable."""
+
+
+class Asker(Struct, frozen=True):
+    """The caller: its key, its process and its source address."""
+
+    key: NodeKey
+    instance: bytes
+    host: str
+
+
+class _Nothing(Struct, frozen=True):
+    pass
+
+
+class _Service(Struct, frozen=True):
+    question: type[Any]
+    answer: Callable[[Asker, Any], Awaitable[Struct]]
+
+
+class Calls:
+    """This node's call handlers and pending calls. Use it on the event loop; threads use `from_thread`."""
+
+    def __init__(self, connect: Callable[[str, int], Awaitable[Session]]) -> None:
+        """
+        Args:
+            connect: returns the session with the node at a host and port; raises MegalfsError.
+        """
+        self._connect = connect
+        self._loop = asyncio.get_running_loop()
+        self._services: dict[str, _Service] = {}
+        self._waiting: dict[Session, dict[int, asyncio.Future[bytes]]] = {}
+        self._open_count: dict[Session, int] = {}
+        self.silent_since: dict[Session, float] = {}  # the time of the first call since the last response
+        self._last_number = 0
+        self._tasks = Tasks()
+
+    # --- answering -------------------------------------------------------------------------------------------
+
+    def serve(
+        self,
+        service: str,
+        question: type[Question],
+        answer: Callable[[Asker, Question], Awaitable[Struct]],
+    ) -> None:
+        """Registers the handler of a service. Handlers run blocking work through `threads.for_asker`."""
+        self._services[service] = _Service(question, answer)
+
+    def received(self, session: Session, message: Call | Answer | Refuse) -> None:
+        """Handles a message from a session's control connection."""
+        if isinstance(message, Call):
+            if self._open_count.get(session, 0) >= OPEN_CALLS_MAX:
+                busy = BusyError(f"{OPEN_CALLS_MAX} calls are already pending")
+                session.send(Refuse(message.number, *refusal_of(busy)))
+                return
+            self._open_count[session] = self._open_count.get(session, 0) + 1
+            self._tasks.start(self._answer(session, message))
+            return
+        self.silent_since.pop(session, None)
+        waiting = self._waiting.get(session, {}).pop(message.number, None)
+        if waiting is None or waiting.done():
+            return  # the caller no longer waits
+        if isinstance(message, Answer):
+            waiting.set_result(message.body)
+        else:
+            waiting.set_exception(error_of(message.kind, message.reason))
+
+    async def _answer(self, session: Session, call: Call) -> None:
+        asker_address.set(session.host)
+        reply: Answer | Refuse
+        try:
+            body = await self._reply(
+                Asker(session.key, session.hello.instance, session.host), call.service, call.body
+            )
+            reply = Answer(call.number, body)
+        except MegalfsError as error:
+            reply = Refuse(call.number, *refusal_of(error))
+        finally:
+            self._open_count[session] -= 1
+            if not self._open_count[session]:
+                del self._open_count[session]
+        session.send(reply)
+
+    async def _reply(self, asker: Asker, name: str, body: bytes) -> bytes:
+        service = self._services.get(name)
+        if service is None:
+            raise NotFoundError(f"no service {name!r} here")
+        try:
+            question = msgspec.msgpack.decode(body, type=service.question)
+        except (msgspec.MsgspecError, RecursionError) as error:
+            raise UsageError(f"malformed request to {name!r}: {error}") from error
+        answer = msgspec.msgpack.encode(await service.answer(asker, question))
+        if len(answer) > CALL_BYTES_MAX:
+            raise TemporaryError(f"the response is too large: {len(answer)} bytes")
+        return answer
+
+    # --- asking ----------------------------------------------------------------------------------------------
+
+    async def ask(self, place: HostPort, service: str, question: Struct, shape: type[Found]) -> Found:
+        """Calls a service of the node at an address.
+
+        Raises:
+            OwnNodeError: the address belongs to this node.
+            TemporaryError: the node is unreachable, or the call timed out.
+            RemoteProtocolError: the response is invalid.
+            MegalfsError: the node refused; the class matches the kind of refusal.
+        """
+        return (await self.ask_with_session(place, service, question, shape))[1]
+
+    async def ask_with_key(
+        self, place: HostPort, service: str, question: Struct, shape: type[Found]
+    ) -> tuple[NodeKey, Found]:
+        """As `ask`; also returns the key that the answering node has proven."""
+        session, found = await self.ask_with_session(place, service, question, shape)
+        return session.key, found
+
+    async def ask_with_session(
+        self, place: HostPort, service: str, question: Struct, shape: type[Found]
+    ) -> tuple[Session, Found]:
+        """As `ask`; also returns the session that carried the call."""
+        session = await self._connect(place.host, place.port)
+        return session, await self.ask_session(session, service, question, shape)
+
+    async def ask_session(
+        self, session: Session, service: str, question: Struct, shape: type[Found]
+    ) -> Found:
+        """As `ask`, for a node that is connected."""
+        answer = await self._exchange(session, service, msgspec.msgpack.encode(question))
+        try:
+            return msgspec.msgpack.decode(answer, type=shape)
+        except (msgspec.MsgspecError, RecursionError) as error:
+            raise RemoteProtocolError(f"{session.name} sent an invalid response: {error}") from error
+
+    async def ping(self, place: HostPort) -> None:
+        """Returns when a node has answered a call."""
+        with contextlib.suppress(NotFoundError):  # no version has this service, so all refuse it at once
+            await self.ask(place, "ping", _Nothing(), _Nothing)
+
+    def from_thread(self, work: Coroutine[Any, Any, T]) -> T:
+        """As `threads.wait_for_loop`, on the loop of this node."""
+        return wait_for_loop(self._loop, work)
+
+    async def _exchange(self, session: Session, service: str, body: bytes) -> bytes:
+        self._last_number = number = (self._last_number + 1) % (1 << 32)
+        waiting = self._waiting.setdefault(session, {})
+        answer: asyncio.Future[bytes] = self._loop.create_future()
+        waiting[number] = answer
+        self.silent_since.setdefault(session, self._loop.time())
+        session.send(Call(number, service, body))
+        if session.is_closed:
+            self.left(session)
+        try:
+            async with asyncio.timeout(ANSWER_S_MAX):
+                return await answer
+        except TimeoutError as error:
+            raise TemporaryError(f"{session.name} did not answer within {ANSWER_S_MAX:.0f} s") from error
+        finally:
+            waiting.pop(number, None)
+            # Calls made since this response arrived may be in a new table, which must stay.
+            if not waiting and self._waiting.get(session) is waiting:
+                del self._waiting[session]
+
+    def is_busy(self, session: Session) -> bool:
+        """Whether a call is pending in either direction."""
+        return session in self._waiting or session in self._open_count
+
+    def left(self, session: Session) -> None:
+        """Fails the pending calls of a session that has ended."""
+        self.silent_since.pop(session, None)
+        for answer in self._waiting.pop(session, {}).values():
+            if not answer.done():
+                answer.set_exception(
+                    DisconnectedError(f"{session.name} disconnected: {session.closing_reason}")
+                )
+
+    async def close(self) -> None:
+        """Cancels the running handlers."""
+        await self._tasks.close()

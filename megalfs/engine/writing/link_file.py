@@ -1,0 +1,291 @@
+"""Gives a file a second path by reflink, hard link or copy. It avoids the copy where that is safe.
+
+Files in the stores of megalfs and git-lfs are never edited, so the order there is reflink, hard link, copy. A work tree
+gets a reflink or a copy, because writing to a hard-linked file would damage the stored object. `--link hard` and
+`--link sym` are for users who want one inode anyway. `hard` makes the file read-only.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from contextlib import ExitStack, suppress
+from enum import Enum
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+from megalfs.engine.disk.files import (
+    UNSUPPORTED,
+    fsync_dir,
+    make_executable,
+    map_os_errors,
+    nonce,
+    real_path,
+    rename_new,
+    sync,
+    write_all,
+)
+from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, stamp_of
+from megalfs.engine.disk.target import check_target
+from megalfs.engine.writing.journal import journal
+from megalfs.errors import MegalfsError, PolicyError, UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.root import Root
+
+LinkMode = Literal["auto", "reflink", "hard", "sym", "copy"]
+
+_FICLONE = 0x40049409  # _IOW(0x94, 9, int) of linux/fs.h
+_COPY_BYTES = 8 << 20  # a fraction of a second on a slow disk, so a copy can be cancelled promptly
+_UNLISTED_BYTES_MAX = 1 << 20  # the journal would cost as much as such a copy
+_NO_REFLINK = frozenset(
+    {errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EBADF}
+)
+_NO_HARD_LINK = UNSUPPORTED | {errno.EMLINK, errno.EXDEV}
+_NO_COPY_RANGE = frozenset({errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EBADF})
+
+
+class Linked(Enum):
+    """The method that created the second path."""
+
+    REFLINK = "reflink"
+    HARD = "hard"
+    SYM = "sym"
+    COPY = "copy"
+
+
+def link_file(
+    source: Path,
+    target: Path,
+    *,
+    mode: LinkMode,
+    to_work_tree: bool,
+    replace: bool,
+    stamp: Stamp | None = None,
+    durable: bool = False,
+    syncs_name: bool = True,
+    progress: Callable[[int], None] | None = None,
+    root: Root | None = None,
+) -> Stamp:
+    """Gives `target` the content of `source`, atomically. Returns the stamp of the new file, for its record.
+
+    Args:
+        mode: `auto` follows the policy above; `reflink` fails if the file system has no reflinks.
+        to_work_tree: users and programs may edit the target.
+        replace: replace an existing regular file.
+        stamp: the stamp of the source when its content was known.
+        durable: the bytes, and then the name, survive a power cut.
+        syncs_name: False if the caller syncs the directory after many files.
+        progress: called with bytes copied. If it raises, the incomplete copy is removed.
+        root: its journal lists the temporary copy of a large file.
+
+    Raises:
+        UsageError: the file system does not support `mode`.
+        PolicyError: the target exists and must not be replaced.
+        ChangedError: the source was edited or replaced. The target is as it was.
+    """
+    check_target(target)
+    beside = target.with_name(f".{target.name[:100]}.{nonce()}.megalfs-link")
+    with map_os_errors(f"cannot link {str(source)!r} to {str(target)!r}"), ExitStack() as stack:
+        if root is not None and (now := stamp_of(source)) and now.size > _UNLISTED_BYTES_MAX:
+            with suppress(MegalfsError):  # a full root must not stop a copy to another disk
+                stack.enter_context(journal(root, [str(real_path(beside.parent) / beside.name)]))
+        try:
+            linked = _link(source, beside, mode, to_work_tree=to_work_tree, progress=progress)
+            if stamp is not None and not stamp.is_untouched(Stamp.of(source.stat())):
+                raise ChangedError(f"{str(source)!r} changed before it was copied")
+            if durable and linked in {Linked.COPY, Linked.REFLINK}:
+                _sync(beside)
+            made = Stamp.of(beside.lstat())
+            if replace:
+                beside.replace(target)
+            else:
+                rename_new(beside, target)
+            if durable and syncs_name:
+                fsync_dir(target.parent)
+        except FileExistsError as error:
+            raise PolicyError(f"{str(target)!r} exists already", hint="--force replaces it") from error
+        finally:
+            with suppress(FileNotFoundError):
+                beside.unlink()  # renaming a hard link over another name of its inode does nothing
+        found = Stamp.of(target.lstat())
+    return found if made.is_untouched(found) else made  # another pull may have put other bytes there
+
+
+class GroupLinker:
+    """Links many small files that are never edited. It stops trying reflinks after the first refusal."""
+
+    def __init__(self) -> None:
+        self._has_reflinks = True
+
+    def link(self, source: str, name: str, dir_fd: int) -> bool:
+        """Makes a reflink, else a hard link. False if the file needs a copy. Raises OSError or ChangedError."""
+        self._has_reflinks = self._has_reflinks and _reflink(source, name, dir_fd)
+        return self._has_reflinks or _hard_link(source, name, dir_fd)
+
+
+def is_own_link(store: Store, path: Path) -> bool:
+    """Whether mode `sym` may have made a symlink: it is absolute, and leads to a known file or to none any more."""
+    with suppress(OSError):
+        if path.readlink().is_absolute():
+            real = Path(os.path.realpath(path))
+            return not real.is_file() or store.index.place_at(real) is not None
+    return False
+
+
+def can_link(source: Path, directory: Path) -> bool:
+    """Whether a file can get a hard link in a directory. Linux refuses one to another user's read-only file."""
+    with suppress(OSError):
+        is_allowed = source.stat().st_uid == os.geteuid() or os.access(source, os.W_OK)
+        return is_allowed and _mount_of(source) == _mount_of(directory)
+    return False
+
+
+def has_modes(directory: Path) -> bool:
+    """Whether a directory's file system stores executable bits. Assumes so if it is not writable."""
+    probe = directory / f".{nonce()}.megalfs-link"
+    try:
+        with probe.open("xb") as file:
+            return make_executable(file.fileno())
+    except OSError:
+        return True
+    finally:
+        with suppress(OSError):
+            probe.unlink()
+
+
+def _mount_of(path: Path) -> tuple[int, list[str]]:
+    """The device and the mount of a path. Hard links do not cross bind mounts, which share a device."""
+    fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    try:
+        lines = Path(f"/proc/self/fdinfo/{fd}").read_text("ascii").splitlines()
+        return os.fstat(fd).st_dev, [line for line in lines if line.startswith("mnt_id:")]
+    finally:
+        os.close(fd)
+
+
+def _sync(path: Path) -> None:
+    fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        sync(fd)
+    finally:
+        os.close(fd)
+
+
+def _link(
+    source: Path,
+    target: Path,
+    mode: LinkMode,
+    *,
+    to_work_tree: bool,
+    progress: Callable[[int], None] | None,
+) -> Linked:
+    if mode == "sym":
+        target.symlink_to(source.absolute())
+        return Linked.SYM
+    if mode in {"auto", "reflink"} and _reflink(source, target):
+        return Linked.REFLINK
+    if (mode == "hard" or (mode == "auto" and not to_work_tree)) and _hard_link(source, target):
+        if mode == "hard":
+            target.chmod(source.stat().st_mode & 0o555)  # one inode: a write would damage the seeded file
+        return Linked.HARD
+    if mode in {"reflink", "hard"}:
+        links = "reflinks" if mode == "reflink" else "hard links"
+        raise UsageError(f"no {links} from {str(source)!r} to {str(target.parent)!r}", hint="--link copy")
+    copy_file(source, target, progress)
+    return Linked.COPY
+
+
+def _hard_link(source: Path | str, target: Path | str, dir_fd: int | None = None) -> bool:
+    """Shares the inode of a file; False where the file system cannot."""
+    try:
+        os.link(source, target, dst_dir_fd=dir_fd)
+    except OSError as error:
+        if error.errno not in _NO_HARD_LINK:
+            raise
+        return False
+    return True
+
+
+def _reflink(source: Path | str, target: Path | str, dir_fd: int | None = None) -> bool:
+    """Shares the blocks of a file; False where the file system cannot."""
+    if not sys.platform.startswith("linux"):
+        return False
+    import fcntl
+
+    fd = open_regular(source)
+    try:
+        new = _create(target, fd, dir_fd)
+        try:
+            fcntl.ioctl(new, _FICLONE, fd)
+        except OSError as error:
+            os.unlink(target, dir_fd=dir_fd)
+            if error.errno not in _NO_REFLINK:
+                raise
+            return False
+        finally:
+            os.close(new)
+    finally:
+        os.close(fd)
+    return True
+
+
+def copy_file(source: Path, target: Path, progress: Callable[[int], None] | None = None) -> Stamp:
+    """Copies inside the kernel where it can; returns the source's stamp, equal before and after.
+
+    Raises:
+        ChangedError: the source changed meanwhile.
+    """
+    fd = open_regular(source)
+    try:
+        before = Stamp.of_fd(fd)
+        new = _create(target, fd)
+        try:
+            _copy_bytes(fd, new, before.size, progress)
+        except BaseException:
+            target.unlink()
+            raise
+        finally:
+            os.close(new)
+        if before.again(fd) != before:
+            target.unlink()
+            raise ChangedError(f"{str(source)!r} changed while it was copied")
+    finally:
+        os.close(fd)
+    return before
+
+
+def _create(target: Path | str, source_fd: int, dir_fd: int | None = None) -> int:
+    mode = 0o666 | (os.fstat(source_fd).st_mode & 0o111)
+    return os.open(
+        target, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode, dir_fd=dir_fd
+    )
+
+
+def _copy_bytes(fd: int, new: int, size: int, progress: Callable[[int], None] | None) -> None:
+    offset, has_range = 0, hasattr(os, "copy_file_range")
+    while offset < size:
+        if has_range:
+            try:
+                count = os.copy_file_range(fd, new, min(size - offset, _COPY_BYTES), offset, offset)
+            except OSError as error:
+                if error.errno not in _NO_COPY_RANGE:
+                    raise
+                count = 0  # old kernels also return 0 too early on some file systems
+            if count:
+                offset += count
+                if progress is not None:
+                    progress(count)
+                continue
+            has_range = False
+        block = os.pread(fd, min(_COPY_BYTES, size - offset), offset)
+        if not block:
+            return
+        write_all(new, block, offset)
+        offset += len(block)
+        if progress is not None:
+            progress(len(block))

@@ -1,0 +1,1 @@
+"""Issues and patches of a repository, as signed notes."""

@@ -1,0 +1,1 @@
+"""Bridges from a board to Nostr relays, Matrix and Mastodon."""

@@ -1,0 +1,1 @@
+"""Pure notes, and the board that they add up to."""

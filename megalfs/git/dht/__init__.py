@@ -1,0 +1,1 @@
+"""Repositories without an address: cards and peers in the BitTorrent DHT."""

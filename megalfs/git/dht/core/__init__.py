@@ -1,0 +1,1 @@
+"""Pure messages and records of the DHT."""

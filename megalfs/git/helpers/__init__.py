@@ -1,0 +1,1 @@
+"""git's remote helpers, and the service in the node that they talk to."""

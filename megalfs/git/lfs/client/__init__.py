@@ -1,0 +1,1 @@
+"""The client of git-lfs servers: batches, logins and links."""

@@ -1,0 +1,94 @@
+"""What LFS servers answer to the Batch API: https://github.com/git-lfs/git-lfs/blob/main/docs/api/batch.md."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TypeVar
+from urllib.parse import urljoin
+
+import msgspec
+from msgspec import Struct, field
+
+from megalfs.engine.net.web.http import shown_url
+from megalfs.errors import RemoteProtocolError, TemporaryError
+from megalfs.git.lfs.transfer import Action
+
+Shape = TypeVar("Shape")
+
+
+class ActionLink(Struct):
+    """The URL for one request, and its expiry time."""
+
+    href: str
+    header: dict[str, str] | None = None
+    expires_at: str | None = None
+    expires_in: float | None = None
+
+    def action(self, base: str, *, authenticated: bool) -> Action:
+        """Resolves the link against the URL that answered; raises TemporaryError if it has expired."""
+        if is_over(self.expires_in, self.expires_at):
+            raise TemporaryError(f"the link to {shown_url(self.href)} has expired")
+        is_whole = self.href.startswith(("http://", "https://"))
+        return Action(self.href if is_whole else urljoin(base, self.href), self.header or {}, authenticated)
+
+
+def is_over(expires_in: float | None, expires_at: str | None) -> bool:
+    """Whether a link has expired. `expires_in` takes precedence. Go servers send the year 1 for "never"."""
+    if expires_in:
+        return expires_in < 0
+    with suppress(ValueError):
+        at = datetime.fromisoformat(expires_at or "")
+        return at.year > 1 and at.astimezone(UTC) < datetime.now(UTC)
+    return False
+
+
+class ObjectError(Struct):
+    """Why an object cannot be transferred; the codes are those of HTTP."""
+
+    code: int = 0
+    message: str = ""
+
+
+class BatchEntry(Struct):
+    """A server's answer for one object. `_links` is the old name of `actions`."""
+
+    oid: str
+    size: int = 0
+    authenticated: bool = False
+    actions: dict[str, ActionLink] | None = None
+    links: dict[str, ActionLink] | None = field(default=None, name="_links")
+    error: ObjectError | None = None
+
+    def action(self, name: str, base: str) -> Action | None:
+        """The action with this name; None if the server sent none."""
+        found = (self.actions or self.links or {}).get(name)
+        return found.action(base, authenticated=self.authenticated) if found is not None else None
+
+
+class BatchAnswer(Struct):
+    """The response to a batch request."""
+
+    objects: list[BatchEntry]
+    transfer: str | None = None
+    hash_algo: str | None = None
+    url: str = ""  # the URL that answered
+
+
+class Login(Struct):
+    """The result of `log_in`."""
+
+    href: str = ""
+    header: dict[str, str] | None = None
+    expires_in: float = 0
+    expires_at: str = ""
+    credential: str = ""
+    error: str = ""
+
+
+def read(text: bytes, url: str, shape: type[Shape]) -> Shape:
+    """Decodes a response as `shape`. An empty response counts as `{}`."""
+    try:
+        return msgspec.json.decode(text or b"{}", type=shape)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise RemoteProtocolError(f"{shown_url(url)} sent an invalid response: {error}") from error

@@ -1,0 +1,402 @@
+"""The client of the Batch API: finds objects on an LFS server, and uploads objects to it.
+
+It talks to the repository's home, which a push must reach, and to the LFS server that people without megalfs use. That
+server is an ordinary origin. Concurrent queries for many objects share one request. Each action in a response has its
+own URL, headers and expiry time. The client obeys them and sends nothing else to that URL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+from urllib.parse import parse_qs, urlsplit
+from weakref import WeakSet
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net import reach
+from megalfs.engine.net.web.routes import LinkHeaders
+from megalfs.errors import (
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    OriginRefusedError,
+    RemoteProtocolError,
+    TemporaryError,
+)
+from megalfs.git.lfs.client.addresses import MovedServers
+from megalfs.git.lfs.client.answers import BatchAnswer, BatchEntry, ObjectError, read
+from megalfs.git.lfs.client.logins import LogIn, Logins, log_in_here
+from megalfs.git.lfs.client.renewal import Renewal
+from megalfs.git.lfs.client.requests import (
+    ANSWER_S_MAX,
+    LATER_S_MAX,
+    BadRequestError,
+    Reader,
+    Requests,
+    SilentError,
+    directory_of,
+    merged,
+)
+from megalfs.git.lfs.client.short_gets import ShortGets
+from megalfs.git.lfs.git_user import git_user
+from megalfs.git.lfs.lookup import SSH_SCHEME
+from megalfs.git.lfs.server_url import without_ssh
+from megalfs.git.lfs.transfer import Action
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+BLOCK_BYTES = 1 << 20
+INLINE_BYTES_MAX = 64 << 10  # reading this much is faster than waking a thread
+RETRY_SILENT_S = (0.5, 1.0, 2.0)  # for requests that cannot fall back to another server
+OBJECTS_PER_REQUEST = 100
+GATHER_S = 0.005  # the wait for more queries to the same server
+SILENT_S = 30.0  # a server that did not answer does not delay the next objects
+EMPTY = Oid(hashlib.sha256().digest())
+LINKS_MAX = 2  # per upload: the first link may expire while other objects are sent
+
+
+class UploadTarget(Struct, frozen=True):
+    """The destination of an upload. `is_node` means that the server is a node and can pull the object.
+
+    Attributes:
+        endpoint: the server that gives a new link when this one has expired.
+    """
+
+    put: Action
+    verify: Action | None
+    is_node: bool
+    endpoint: str = ""
+
+
+class _BatchGroup(Struct):
+    """Objects that one request asks for."""
+
+    wanted: dict[Oid, int] = field(default_factory=dict)
+    task: asyncio.Task[BatchAnswer] | None = None
+
+
+class LfsClient:
+    """One client for all LFS servers. Call `close` when done."""
+
+    def __init__(self, log_in: LogIn = log_in_here) -> None:
+        """
+        Args:
+            log_in: runs the function `log_in` in a process that can prompt the user.
+        """
+        self._requests = Requests()
+        self._logins = Logins(self._requests, log_in)
+        self.moved = MovedServers(self._requests, self._logins)
+        self.no_prompt = self._logins.no_prompt
+        self._silent_until: dict[str, float] = {}
+        self._batches: WeakSet[asyncio.Task[BatchAnswer]] = WeakSet()
+        self._open_groups: dict[tuple[str, str, str], _BatchGroup] = {}
+
+    async def close(self) -> None:
+        """Stops the open queries, and closes the connections."""
+        for task in self._batches:
+            task.cancel()
+        await asyncio.gather(*self._batches, return_exceptions=True)
+        await self._requests.close()
+
+    def ended(self) -> None:
+        """Forgets failures when a git-lfs run ends. The next run may have the right password or network."""
+        self._logins.ended()
+        self._silent_until.clear()
+
+    async def find(self, endpoint: str, oid: Oid, size: int) -> Action:
+        """The download link for an object. Its headers carry a function that renews the link.
+
+        Raises:
+            NotFoundError: the server does not have the object.
+            MegalfsError: the server gave no usable answer.
+        """
+        action = await self._find(endpoint, oid, size)
+
+        async def again(expired: str, status: int) -> Action:
+            if status == 401 and not _is_logged_in(action):
+                login = await self._logins.header(_server_at(expired), "download")
+                return Action(expired, merged(action.headers, login))
+            return await self._find(endpoint, oid, size)
+
+        headers = LinkHeaders(
+            action.headers, route=git_user().route, renew=Renewal(action, again), pause_s_max=LATER_S_MAX
+        )
+        return replace(action, headers=headers)
+
+    async def _find(self, endpoint: str, oid: Oid, size: int) -> Action:
+        answer, entry = await self._ask(endpoint, "download", oid, size)
+        action = entry.action("download", answer.url)
+        if action is None:
+            raise NotFoundError(f"{endpoint} has no object {oid}")
+        return self._with_own_login(endpoint, action)
+
+    async def find_all(self, endpoint: str, sizes: Mapping[Oid, int]) -> dict[Oid, Action]:
+        """The download links for up to `OBJECTS_PER_REQUEST` objects, in their order. They cannot be renewed.
+
+        An object without a usable link is left out; `find` tells why. Raises MegalfsError if the request fails.
+        """
+        answer = await self._answer(endpoint, "download", sizes)
+        entries = {each.oid: each for each in answer.objects if each.error is None}
+        found = {}
+        for oid in sizes:
+            with suppress(MegalfsError):
+                if (entry := entries.get(str(oid))) and (action := entry.action("download", answer.url)):
+                    found[oid] = self._with_own_login(endpoint, action)
+        return found
+
+    async def check(self, endpoint: str) -> None:
+        """Raises MegalfsError unless the server has the repository and lets the user read it."""
+        await self._answer(endpoint, "download", {EMPTY: 0})
+
+    async def ping(self, endpoint: str) -> None:
+        """Raises MegalfsError unless an LFS server answers without a login."""
+        body = {"operation": "download", "objects": [{"oid": str(EMPTY), "size": 0}]}
+        read(await self._requests.json("POST", _batch_url(endpoint), body, {}), endpoint, BatchAnswer)
+
+    async def behind_ssh(self, endpoint: str) -> str:
+        """The URL of the LFS server that an ssh remote names; raises MegalfsError."""
+        return (await self._logins.by_ssh(endpoint, "download"))[0]
+
+    async def get(self, action: Action, read: Reader) -> bytes:
+        """Downloads an object in one request. Returns the result of `read`; raises MegalfsError."""
+        return await self._send("download", "GET", action, lambda: None, ANSWER_S_MAX, read)
+
+    def short_gets(self) -> ShortGets:
+        """Connections for many short downloads, which obey the same Retry-After as this client."""
+        return ShortGets(self._requests)
+
+    async def upload_to(self, endpoint: str, oid: Oid, size: int) -> UploadTarget | None:
+        """Where to upload an object; None if the server already has it."""
+        answer, entry = await self._ask(endpoint, "upload", oid, size)
+        put, verify = (entry.action(name, answer.url) for name in ("upload", "verify"))
+        if put is None:
+            return None
+        return UploadTarget(
+            self._with_own_login(endpoint, put),
+            self._with_own_login(endpoint, verify) if verify is not None else None,
+            is_node=answer.transfer == "megalfs",
+            endpoint=endpoint,
+        )
+
+    def _with_own_login(self, endpoint: str, action: Action) -> Action:
+        """Adds the accepted login to a link to the same server, unless the link is already authenticated."""
+        login = self._logins.accepted(endpoint)
+        if not login or not _is_same(endpoint, action.href) or _is_logged_in(action):
+            return action
+        return replace(action, headers={"Authorization": login, **action.headers})
+
+    async def put(
+        self, upload: UploadTarget, oid: Oid, size: int, path: Path, *, reached: Callable[[int], None]
+    ) -> None:
+        """Uploads a whole object, then runs the verify action if there is one; raises MegalfsError."""
+        for number in range(LINKS_MAX):
+            try:
+                await self._put(upload.put, size, path, reached)
+                break
+            except (NotAuthorisedError, NotFoundError, BadRequestError) as error:
+                if not upload.endpoint or number == LINKS_MAX - 1:
+                    raise OriginRefusedError(str(error)) from error
+                again = await self.upload_to(upload.endpoint, oid, size)
+                if again is None:
+                    return
+                upload = again
+        if upload.verify is not None:
+            await self._verify(upload.verify, oid, size)
+
+    async def _put(self, action: Action, size: int, path: Path, reached: Callable[[int], None]) -> None:
+        """Sends the PUT. GitLab needs chunked encoding, other servers need a length, and both together fail."""
+        headers = merged({"Content-Type": "application/octet-stream"}, action.headers)
+        given = {name.lower(): name for name in headers}
+        headers.pop(given.get("content-length", ""), None)
+        is_chunked = headers.pop(given.get("transfer-encoding", ""), "").lower() == "chunked"
+        if not is_chunked:
+            headers["Content-Length"] = str(size)
+        for pause_s in (*RETRY_SILENT_S, None):
+            try:
+                with ExitStack() as files:
+                    to = replace(action, headers=headers)
+                    await self._send("upload", "PUT", to, partial(blocks_of, path, reached, files))
+            except SilentError:
+                if pause_s is None:
+                    raise
+                await asyncio.sleep(pause_s)
+            else:
+                return
+
+    async def _verify(self, action: Action, oid: Oid, size: int) -> None:
+        """https://github.com/git-lfs/git-lfs/blob/main/docs/api/basic-transfers.md#verification."""
+
+        async def send(login: Mapping[str, str]) -> bytes:
+            body = {"oid": str(oid), "size": size}
+            return await self._requests.json("POST", action.href, body, merged(login, action.headers))
+
+        try:
+            if _is_logged_in(action):
+                await send({})
+            else:
+                await self._logins.use(_server_at(action.href), "upload", send)
+        except NotFoundError as error:
+            raise OriginRefusedError(f"the server cannot verify the upload: {error}") from error
+
+    async def _send(
+        self,
+        operation: str,
+        method: str,
+        action: Action,
+        body: Callable[[], AsyncIterator[bytes] | None],
+        patience_s: float | None = None,
+        read: Reader | None = None,
+    ) -> bytes:
+        """Sends the request of an action. Logs in if the host demands a login and the action has none."""
+
+        async def send(login: Mapping[str, str]) -> bytes:
+            headers = merged(login, action.headers)
+            return await self._requests.request(method, action.href, body, headers, patience_s, read)
+
+        if _is_logged_in(action):
+            return await send({})
+        return await self._logins.use(_server_at(action.href), operation, send)
+
+    async def lines(
+        self, url: str, body: bytes, headers: Mapping[str, str]
+    ) -> AsyncGenerator[dict[str, object], None]:
+        """Posts to a node, and yields each JSON line of the response as it arrives.
+
+        Raises:
+            TemporaryError: the connection broke, or the node was silent for longer than `ANSWER_S_MAX`.
+            MegalfsError: the node refused.
+        """
+        async with self._requests.answer("POST", url, lambda: body, headers, ANSWER_S_MAX) as response:
+            async for line in response.content:
+                found = read(line, url, dict[str, object])
+                if found:
+                    yield found
+
+    # --- the batch -----------------------------------------------------------------------------------------------
+
+    async def _ask(
+        self, endpoint: str, operation: str, oid: Oid, size: int
+    ) -> tuple[BatchAnswer, BatchEntry]:
+        """The batch response and its entry for one object; raises MegalfsError if the entry is an error."""
+        answer = await self._answer(endpoint, operation, {oid: size})
+        name = str(oid)
+        entry = next((each for each in answer.objects if each.oid == name), None)
+        if entry is None or answer.hash_algo not in {None, "", "sha256"} or entry.size < 0:
+            raise RemoteProtocolError(f"{endpoint} sent no valid entry for {oid}")
+        if entry.error is not None:
+            raise _error_of(entry.error, endpoint)
+        return answer, entry
+
+    async def _answer(self, endpoint: str, operation: str, sizes: Mapping[Oid, int]) -> BatchAnswer:
+        """The response to a batch request that includes these objects. Concurrent queries share a request."""
+        key = (endpoint, operation, git_user().ref)
+        if self._silent_until.get(endpoint, 0.0) > asyncio.get_running_loop().time():
+            raise TemporaryError(f"{endpoint} did not answer a moment ago")
+        group = self._open_groups.get(key)
+        if group is None or len(group.wanted) + len(sizes) > OBJECTS_PER_REQUEST:
+            group = self._open_groups[key] = _BatchGroup()
+            group.task = asyncio.create_task(self._send_group(key, group))
+            self._batches.add(group.task)
+        group.wanted.update(sizes)
+        assert group.task is not None
+        return await asyncio.shield(group.task)
+
+    async def _send_group(self, key: tuple[str, str, str], group: _BatchGroup) -> BatchAnswer:
+        await asyncio.sleep(GATHER_S)
+        if self._open_groups.get(key) is group:
+            del self._open_groups[key]
+        endpoint, operation, _ = key
+        newest = self.moved.newest(endpoint)
+        try:
+            return await self._batch(newest, operation, group)
+        except SilentError:
+            self._silent_until[endpoint] = asyncio.get_running_loop().time() + SILENT_S
+            raise
+        except NotFoundError:
+            if not await self.moved.look(newest):
+                raise
+        return await self._batch(self.moved.newest(endpoint), operation, group)
+
+    async def _batch(self, endpoint: str, operation: str, group: _BatchGroup) -> BatchAnswer:
+        body: dict[str, object] = {
+            "operation": operation,
+            "transfers": ["megalfs", "basic"] if operation == "upload" else ["basic"],
+            "objects": [{"oid": str(oid), "size": size} for oid, size in group.wanted.items()],
+            "hash_algo": "sha256",
+        }
+        if ref := git_user().ref:
+            body["ref"] = {"name": ref}
+
+        def send_to(server: str) -> Callable[[Mapping[str, str]], Awaitable[bytes]]:
+            return lambda headers: self._requests.json("POST", _batch_url(server), body, headers)
+
+        server = endpoint
+        if endpoint.startswith(SSH_SCHEME):
+            try:
+                server, headers = await self._logins.by_ssh(endpoint, operation)
+            except MegalfsError:
+                if server := without_ssh(endpoint, git_user().settings.server(is_push=False)):
+                    return await self._batch(server, operation, group)
+                raise
+            reach.name([server])  # the ssh server accepted the user's own key
+            content = await send_to(server)(headers)
+        else:
+            content = await self._logins.use(endpoint, operation, send_to(endpoint))
+        answer = replace(read(content, server, BatchAnswer), url=_batch_url(server))
+        if reach.is_named(server):  # git-lfs would also follow the links of the user's server
+            links = (each.actions or each.links or {} for each in answer.objects)
+            reach.name({directory_of(link.href) for found in links for link in found.values()})
+        return answer
+
+
+def _error_of(error: ObjectError, endpoint: str) -> MegalfsError:
+    """Converts a server's error for one object to an exception."""
+    said = f"{endpoint}: {error.message[:200]} ({error.code})"
+    if error.code in {401, 403}:
+        return NotAuthorisedError(said)
+    return NotFoundError(said) if error.code in {404, 410} else TemporaryError(said)
+
+
+def _batch_url(endpoint: str) -> str:
+    return f"{endpoint.rstrip('/')}/objects/batch"
+
+
+async def blocks_of(path: Path, reached: Callable[[int], None], files: ExitStack) -> AsyncIterator[bytes]:
+    """Yields the blocks of a file, and reports the bytes read so far to `reached`.
+
+    Args:
+        files: owns the open file. A request that ends early leaves this generator unfinished.
+    """
+    count = 0
+    with files.enter_context(path.open("rb")) as file:
+        is_short = os.fstat(file.fileno()).st_size <= INLINE_BYTES_MAX
+        while block := file.read() if is_short else await asyncio.to_thread(file.read, BLOCK_BYTES):
+            yield block
+            count += len(block)
+            reached(count)
+
+
+def _is_same(one: str, other: str) -> bool:
+    return _server_at(one) == _server_at(other)
+
+
+def _is_logged_in(action: Action) -> bool:
+    """Whether a link needs no login or already has one: in a header or, for some servers, in the URL."""
+    is_in_header = any(name.lower() == "authorization" for name in action.headers)
+    query = action.href.partition("?")[2]
+    return action.authenticated or is_in_header or ("token" in query and "token" in parse_qs(query))
+
+
+def _server_at(href: str) -> str:
+    """The root URL of a link's host. The user is asked for a login under this URL."""
+    parts = urlsplit(directory_of(href))
+    return f"{parts.scheme}://{parts.netloc}/"

@@ -1,0 +1,1 @@
+"""The LFS server for people without megalfs: objects, users and locks."""

@@ -1,0 +1,1 @@
+"""The downloads and uploads that a node performs for git-lfs agents."""

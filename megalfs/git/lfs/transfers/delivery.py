@@ -1,0 +1,102 @@
+"""Sends one object to one LFS server.
+
+A server that is a node gets the manifest and pulls the chunks that it lacks, over a session that we dial. Such a push
+resumes, sends only new chunks, and works from behind NAT. Any other server gets a PUT of the whole object.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.pull.blob.blob import SMALL_BYTES
+from megalfs.errors import (
+    MegalfsError,
+    NotAuthorisedError,
+    RemoteProtocolError,
+    TemporaryError,
+)
+from megalfs.git.lfs.client.client import LfsClient, UploadTarget
+from megalfs.git.lfs.server.incoming import CALLER_HEADER, SIGNATURES_HEADER
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from megalfs.engine.node.node import PeerNode
+
+log = logging.getLogger(__name__)
+
+DEFAULT_HTTP_PORT = 80
+# git-lfs never asks an agent twice, so megalfs itself must retry after a broken connection.
+RETRY_S = (0.5, 1.0, 2.0, 4.0, 8.0)
+
+
+class Delivery:
+    """One object on its way to one server."""
+
+    def __init__(self, node: PeerNode, client: LfsClient, *, reached: Callable[[int], None]) -> None:
+        """
+        Args:
+            reached: called with the number of bytes that the server has.
+        """
+        self._node = node
+        self._client = client
+        self._reached = reached
+        self._bytes = 0
+
+    async def run(self, upload: UploadTarget, oid: Oid, size: int, path: Path) -> None:
+        """Returns when the server has the object and has verified it.
+
+        Raises:
+            MegalfsError: the server did not accept the object.
+        """
+        if upload.is_node and size > SMALL_BYTES and await self._is_pulled(upload, oid):
+            return
+        await self._client.put(upload, oid, size, path, reached=self._reached)
+
+    async def _is_pulled(self, upload: UploadTarget, oid: Oid) -> bool:
+        """Whether the remote node pulled the object. Retries if that node disconnected after getting a part."""
+        tries = 0
+        while True:
+            before = self._bytes
+            try:
+                await self._offer(upload, oid)
+            except NotAuthorisedError:
+                raise
+            except MegalfsError as error:
+                log.info("%s cannot pull %s from us: %s", upload.put.href, oid, error)
+                tries = 0 if self._bytes > before else tries + 1
+                if not (isinstance(error, TemporaryError) and self._bytes and tries < len(RETRY_S)):
+                    return False
+                await asyncio.sleep(RETRY_S[tries])
+            else:
+                return True
+
+    async def _offer(self, upload: UploadTarget, oid: Oid) -> None:
+        parts = urlsplit(upload.put.href)
+        if parts.scheme != "http" or parts.hostname is None:
+            raise RemoteProtocolError("the peer protocol runs on plain TCP")
+        store, hub = self._node.store, self._node.hub
+        manifest_id = store.manifests(oid)[0]
+        # This session stays open during the pull, since the remote node has no address to dial.
+        await hub.connect(parts.hostname, parts.port or DEFAULT_HTTP_PORT)
+        headers = {
+            **upload.put.headers,
+            CALLER_HEADER: hub.instance.hex(),
+            SIGNATURES_HEADER: ", ".join(self._node.swarms.signatures(manifest_id, oid)),
+        }
+        body = await asyncio.to_thread(store.encoded_manifest, manifest_id, oid)
+        async with aclosing(self._client.lines(f"{upload.put.href}/pull", body, headers)) as replies:
+            async for reply in replies:
+                if "error" in reply:
+                    raise TemporaryError(str(reply["error"])[:500])
+                if reply.get("done"):
+                    return
+                self._bytes = max(self._bytes, int(str(reply.get("bytes", 0))))
+                self._reached(self._bytes)
+        raise TemporaryError("the node stopped in the middle of its answer")

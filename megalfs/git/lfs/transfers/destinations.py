@@ -1,0 +1,217 @@
+"""Sends the objects of one push to every place that must get them.
+
+home        a server or bucket that the user named; a refusal fails the push
+remote      the git remote itself, if it is a node (p2p://) or a directory
+server      an LFS server that plain git-lfs would push to; a fork has two, and one must accept
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.net.threads import StopSignal, in_daemon_thread
+from megalfs.engine.net.web.s3 import Bucket
+from megalfs.engine.protocol.link import S3_SCHEME
+from megalfs.errors import MegalfsError
+from megalfs.git.lfs.client.client import OBJECTS_PER_REQUEST, LfsClient, UploadTarget
+from megalfs.git.lfs.client.requests import NoServerError
+from megalfs.git.lfs.objects import Objects, storage_of
+from megalfs.git.lfs.pointers import pointers_of
+from megalfs.git.lfs.transfers.delivery import Delivery
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.git.lfs.lookup import LfsServers
+    from megalfs.git.lfs.remote import Remotes
+    from megalfs.git.lfs.transfer import Transfer
+
+_SWARM_HINT = "to stop using that server: megalfs lfs init-repo --tracker URL --force"
+
+
+class Parcel(Struct, frozen=True):
+    """One object of a push.
+
+    Attributes:
+        stored: done when the node has hashed the file. Only a plain PUT can start earlier.
+        reached: called with the number of bytes that a destination has.
+    """
+
+    transfer: Transfer
+    path: Path
+    stored: asyncio.Task[None]
+    reached: Callable[[int], None]
+
+
+class Destinations:
+    """The destinations of one push. Use `close`.
+
+    Attributes:
+        servers: the LFS servers that are not homes.
+        refused: how many objects a server did not accept, by its reason.
+        directory_error: why a remote that is a directory did not get an object.
+    """
+
+    def __init__(
+        self,
+        node: PeerNode,
+        objects: Objects,
+        client: LfsClient,
+        remotes: Remotes,
+        first: Transfer,
+        named: LfsServers,
+    ) -> None:
+        self._node = node
+        self._objects = objects
+        self._client = client
+        self._remotes = remotes
+        self._named = named
+        self._directory = first.directory(is_push=True)
+        self.links = UploadLinks(client)
+        servers = first.push_servers() if first.action is None else []
+        self.servers = [each for each in servers if each not in named.homes and named.is_server(each)]
+        self.has_home = bool(named.homes or first.action)
+        self.refused: Counter[str] = Counter()
+        self.directory_error = ""
+
+    async def close(self) -> None:
+        """Stops asking servers for links."""
+        await self.links.close()
+
+    async def send(self, parcel: Parcel) -> bool:
+        """Returns whether another machine has the object now. Raises MegalfsError if the push must fail."""
+        transfer, path = parcel.transfer, parcel.path
+        if self.has_home or not transfer.remote_url(is_push=True).startswith(("http", "ssh", "git@")):
+            await parcel.stored
+        await self._to_homes(parcel)
+        is_at_node = await self._remotes.push(
+            transfer.remote_url(is_push=True), transfer.oid, transfer.size, path
+        )
+        if self._directory is not None:
+            await asyncio.to_thread(self.to_directory, transfer.oid)
+        refusals = []
+        for server in self.servers:
+            try:
+                await self._to_server(server, parcel)
+            except MegalfsError as error:
+                refusals.append(error)
+        is_accepted = is_at_node or len(refusals) < len(self.servers)
+        if refusals and not is_accepted and not self._needs_no_server(refusals):
+            raise type(refusals[0])(refusals[0].line, hint=_SWARM_HINT)
+        self.refused.update(each.line.replace(str(transfer.oid), "an object") for each in refusals)
+        return is_accepted or self.has_home
+
+    def to_directory(self, oid: Oid) -> None:
+        """Links an object into the remote's LFS storage, if the remote is a directory. Blocks."""
+        if self._directory is not None:
+            try:
+                self._objects.give(oid, storage_of(self._directory))
+            except (MegalfsError, OSError) as error:
+                self.directory_error = str(error)
+
+    def _needs_no_server(self, refusals: Sequence[MegalfsError]) -> bool:
+        """Whether the git host has no LFS at all, and clones have another way to find objects."""
+        is_findable = bool(self.has_home or self._directory or self._named.sources)
+        return is_findable and all(isinstance(each, NoServerError) for each in refusals)
+
+    async def _to_homes(self, parcel: Parcel) -> None:
+        # git-lfs got this link from a node, and asks that node to verify.
+        if (action := parcel.transfer.action) is not None:
+            await self._deliver(UploadTarget(action, None, is_node=True), parcel)
+        for home in self._named.homes:
+            send = self._to_bucket if home.startswith(S3_SCHEME) else self._to_server
+            await send(home, parcel)
+
+    async def _to_server(self, server: str, parcel: Parcel) -> None:
+        if (upload := await self.links.take(server, parcel.transfer)) is not None:
+            await self._deliver(upload, parcel)
+
+    async def _deliver(self, upload: UploadTarget, parcel: Parcel) -> None:
+        if upload.is_node:
+            await parcel.stored
+        delivery = Delivery(self._node, self._client, reached=parcel.reached)
+        await delivery.run(upload, parcel.transfer.oid, parcel.transfer.size, parcel.path)
+
+    async def _to_bucket(self, url: str, parcel: Parcel) -> None:
+        oid, size, path = parcel.transfer.oid, parcel.transfer.size, parcel.path
+        store, stop = self._node.store, StopSignal()
+
+        def sent(count: int) -> None:
+            stop.go_on()
+            parcel.reached(count)
+
+        def fill(bucket: Bucket) -> None:
+            if not bucket.has(oid, size):
+                bucket.put(
+                    oid, size, path, store.encoded_manifest(store.manifests(oid)[0], oid), reached=sent
+                )
+
+        try:
+            await in_daemon_thread(fill, Bucket(url))
+        finally:
+            stop.set()
+
+
+class UploadLinks:
+    """Asks a server for 100 links at a time, as git-lfs does.
+
+    Agents report only eight objects at a time, so the others are read from the pushed commits. One request for each
+    object would be slow, and would count against the server's rate limit.
+    """
+
+    def __init__(self, client: LfsClient) -> None:
+        self._client = client
+        self._tasks = Tasks()
+        self._listing: asyncio.Task[dict[Oid, int]] | None = None
+        self._unasked: dict[str, dict[Oid, int]] = {}
+        self._asked: dict[tuple[str, Oid], asyncio.Task[UploadTarget | MegalfsError | None]] = {}
+
+    async def close(self) -> None:
+        """Stops asking."""
+        await self._tasks.close()
+
+    async def sizes(self, transfer: Transfer) -> Mapping[Oid, int]:
+        """The sizes of the objects that the push will probably send."""
+        self._listing = self._listing or self._tasks.start(asyncio.to_thread(_pushed_sizes, transfer))
+        return await asyncio.shield(self._listing)
+
+    async def take(self, server: str, transfer: Transfer) -> UploadTarget | None:
+        """As `LfsClient.upload_to`."""
+        sizes = await self.sizes(transfer)
+        if server not in self._unasked:
+            self._unasked[server] = dict(sizes)
+        if (server, transfer.oid) not in self._asked:
+            unasked, group = self._unasked[server], {transfer.oid: transfer.size}
+            if unasked.pop(transfer.oid, None) is not None:
+                group |= {oid: unasked.pop(oid) for oid in list(unasked)[: OBJECTS_PER_REQUEST - 1]}
+            for oid, size in group.items():
+                self._asked[server, oid] = self._tasks.start(self._ask(server, oid, size))
+        answer = await self._asked.pop((server, transfer.oid))
+        if isinstance(answer, MegalfsError):
+            raise answer
+        return answer
+
+    async def _ask(self, server: str, oid: Oid, size: int) -> UploadTarget | MegalfsError | None:
+        try:
+            return await self._client.upload_to(server, oid, size)
+        except MegalfsError as error:
+            return error
+
+
+def _pushed_sizes(transfer: Transfer) -> dict[Oid, int]:
+    """The sizes of the objects in the pushed commits. Blocks."""
+    with suppress(MegalfsError):
+        if transfer.git_dir is not None and transfer.commits:
+            return {
+                each.oid: each.size
+                for each in pointers_of(transfer.git_dir, transfer.commits, with_history=True)
+            }
+    return {}

@@ -1,0 +1,219 @@
+"""Objects that git-lfs pushes: the node stores them, announces them, and sends them to the repository's servers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
+
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
+from megalfs.engine.publish.ingest import GROUP_FILES
+from megalfs.errors import (
+    MegalfsError,
+    PolicyError,
+    UsageError,
+)
+from megalfs.git.lfs.client.client import LfsClient
+from megalfs.git.lfs.objects import object_path
+from megalfs.git.lfs.transfers.destinations import Destinations, Parcel
+from megalfs.git.lfs.transfers.downloads import PROGRESS_S
+from megalfs.git.lfs.transfers.holders import is_at_peer
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.git.lfs.lookup import LfsServers
+    from megalfs.git.lfs.objects import Intake, Objects
+    from megalfs.git.lfs.remote import Remotes
+    from megalfs.git.lfs.trackers import RepositoryTrackers
+    from megalfs.git.lfs.transfer import Transfer
+    from megalfs.git.lfs.transfers.small import SmallObjects
+
+log = logging.getLogger(__name__)
+
+ORACLES = 32
+LOCKS = 64
+
+
+class _Push(Struct):
+    """One push, and how much of it only this machine has."""
+
+    remotes: LfsServers
+    destinations: Destinations
+    files: int = 0
+    is_sent: bool = True  # a server or a node has accepted every object
+    alone_files: int = 0
+    alone_bytes: int = 0
+    asked: int = 0  # objects that peers were asked for
+    found: int = 0  # those that a peer had
+    unstored: dict[Oid, None] | None = None  # the small objects of the pushed commits that no group has taken
+    stored: set[Oid] = field(default_factory=set)  # imported in a group
+    storing: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class _Reached(Struct):
+    """The progress of one object: the bytes sent to a home if there is one, else the bytes hashed."""
+
+    has_home: bool
+    hashed: int = 0
+    delivered: int = 0
+
+    @property
+    def bytes(self) -> int:
+        """The progress reported to git-lfs. It never exceeds the work done."""
+        return self.delivered if self.has_home else self.hashed
+
+    def hash(self, count: int) -> None:
+        """Adds to the hashed bytes. Called from a thread."""
+        self.hashed += count
+
+    def deliver(self, count: int) -> None:
+        """Records how many bytes a home has. With several homes, the highest count wins."""
+        self.delivered = max(self.delivered, count)
+
+
+class LfsUploads:
+    """The uploads of all agents of this user."""
+
+    def __init__(
+        self,
+        node: PeerNode,
+        objects: Objects,
+        intake: Intake,
+        small: SmallObjects,
+        client: LfsClient,
+        remotes: Remotes,
+        trackers: RepositoryTrackers,
+    ) -> None:
+        self._intake = intake
+        self._small = small
+        self._node = node
+        self._trackers = trackers
+        self._remotes = remotes
+        self._client = client
+        self._objects = objects
+        self._sessions: dict[str, _Push] = {}
+        self._locks = [asyncio.Lock() for _ in range(LOCKS)]  # two agents may push the same object
+
+    async def run(self, transfer: Transfer) -> AsyncGenerator[dict[str, object], None]:
+        """Yields progress, then `{"done": true}` once the node holds the object and has announced it.
+
+        Raises:
+            MegalfsError: the object could not be read, or its home did not accept it.
+        """
+        if transfer.path is None:
+            raise UsageError("git-lfs gave no file to upload")
+        if (why := transfer.locked.get("") or transfer.locked.get(str(transfer.oid))) is not None:
+            raise PolicyError(why)
+        if (path := await self._small.find(transfer)) is not None:
+            await asyncio.to_thread(path.unlink)  # an agent that finds a ready file does the same
+            yield {"done": True}
+            return
+        push = await self._push_of(transfer)
+        reached = _Reached(has_home=push.destinations.has_home or bool(push.destinations.servers))
+        task = asyncio.create_task(self._upload(push, transfer, transfer.path, reached))
+        try:
+            while not task.done():
+                await asyncio.wait({task}, timeout=PROGRESS_S)
+                yield {"bytes": reached.bytes}
+            task.result()
+        finally:
+            task.cancel()
+        yield {"done": True, "ready": self._small.ready(transfer.session)}
+
+    async def ended(self, session: str) -> list[str]:
+        """Ends a push. The first call returns notes for the user."""
+        if (push := self._sessions.pop(session, None)) is None:
+            return []
+        files, size = self._small.unasked(session)
+        await push.destinations.close()
+        push.files += files
+        if not push.found:
+            push.alone_files, push.alone_bytes = push.alone_files + files, push.alone_bytes + size
+        notes = [
+            f"people without megalfs cannot get {count} of {push.files} objects: {why}"
+            for why, count in push.destinations.refused.items()
+        ]
+        notes += [
+            f"the LFS server has moved to {newest}; for clones without megalfs, run: megalfs lfs init-repo && git push"
+            for server in push.destinations.servers[-1:]
+            if (newest := self._client.moved.newest(server)) != server
+        ]
+        if not push.is_sent and push.destinations.directory_error:
+            notes.append(f"the remote could not store the objects: {push.destinations.directory_error}")
+        if push.alone_files:
+            what = f"{push.alone_files} of {push.files} objects ({push.alone_bytes} bytes)"
+            notes.append(
+                f"no other machine has {what} of this push yet; this machine's node serves them from "
+                f"{', '.join(map(str, self._node.own_addresses()))} until others have pulled"
+            )
+        return notes
+
+    async def _push_of(self, transfer: Transfer) -> _Push:
+        if (push := self._sessions.get(transfer.session)) is not None:
+            return push
+        remotes = await asyncio.to_thread(transfer.remotes, self._node.settings)
+        destinations = Destinations(self._node, self._objects, self._client, self._remotes, transfer, remotes)
+        return self._sessions.setdefault(transfer.session, _Push(remotes, destinations))
+
+    async def _upload(self, push: _Push, transfer: Transfer, path: Path, reached: _Reached) -> None:
+        stored = asyncio.create_task(self._store(push, transfer, path, reached))
+        try:
+            is_sent = await push.destinations.send(Parcel(transfer, path, stored, reached.deliver))
+            await stored
+        except MegalfsError:
+            await stored  # a damaged file explains a refusal best
+            raise
+        finally:
+            stored.cancel()
+        if not (is_sent or push.destinations.servers or transfer.locked) and transfer.size <= BULK_BYTES_MAX:
+            self._small.pushed(transfer, push.remotes, push.destinations.to_directory)
+        push.is_sent &= is_sent
+        if not is_sent and not await self._is_elsewhere(push, transfer.oid):
+            push.alone_files += 1
+            push.alone_bytes += transfer.size
+        push.files += 1
+
+    async def _store(self, push: _Push, transfer: Transfer, path: Path, reached: _Reached) -> None:
+        if push.destinations.servers and not transfer.locked and transfer.size <= BULK_BYTES_MAX:
+            await self._store_group(push, transfer)
+            if transfer.oid in push.stored:
+                return
+        await self._remotes.expect(transfer, [transfer.oid])
+        async with self._locks[transfer.oid.raw[0] % LOCKS]:
+            await self._intake.take_in(path, transfer.oid, size=transfer.size, progress=reached.hash)
+        self._trackers.holds(transfer, push.remotes)
+
+    async def _store_group(self, push: _Push, transfer: Transfer) -> None:
+        """Imports the next small objects of the push with this one, so that the index syncs once for all.
+
+        An object's own transfer reports its error.
+        """
+        async with push.storing:
+            if push.unstored is None:
+                sizes = await push.destinations.links.sizes(transfer)
+                push.unstored = {oid: None for oid, size in sizes.items() if size <= BULK_BYTES_MAX}
+            if transfer.oid not in push.unstored:
+                return
+            group = list(dict.fromkeys((transfer.oid, *islice(push.unstored, GROUP_FILES - 1))))
+            for oid in group:
+                del push.unstored[oid]
+            await self._remotes.expect(transfer, group)
+            errors = await self._intake.take_all({oid: object_path(transfer.storage, oid) for oid in group})
+            stored = set(group) - errors.keys()
+            push.stored |= stored
+            self._trackers.holds(transfer, push.remotes, stored)
+
+    async def _is_elsewhere(self, push: _Push, oid: Oid) -> bool:
+        """Whether a peer has the whole object. If the first answers of a push agree, they count for the rest."""
+        if push.asked >= ORACLES and push.found in {0, push.asked}:
+            return push.found > 0
+        is_found = await is_at_peer(self._node, push.remotes.sources, oid)
+        push.asked, push.found = push.asked + 1, push.found + is_found
+        return is_found

@@ -1,0 +1,1 @@
+"""Pointer files in a git work tree, and their pull."""

@@ -1,0 +1,1 @@
+"""Pure Ethereum transactions, and mango's snapshots."""

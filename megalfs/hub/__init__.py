@@ -1,0 +1,1 @@
+"""The Hugging Face Hub: its caches, `hf://`, and a proxy for its clients."""

@@ -1,0 +1,1 @@
+"""The caches and directories that the Hub's clients write."""

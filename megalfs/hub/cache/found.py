@@ -1,0 +1,623 @@
+"""Finds models that already exist on this machine, in the caches of the Hub's clients.
+
+A large file is named after its SHA-256 there, so a scan reads only names. The file is hashed when it is first wanted,
+and served in place. It stays the user's: megalfs never removes it, moves it or changes its mode.
+
+Machines of the same cluster get all found files. Other nodes get only those passed to `share`: the files of a public
+model that the user has loaded through a node or named in a command.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import math
+import os
+import re
+import shlex
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, nullcontext, suppress
+from functools import partial
+from itertools import chain, filterfalse
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from megalfs.engine.disk.files import exists, real_path
+from megalfs.engine.disk.mounts import hangs, is_gone, thread_time, wait_for, waiting, watched
+from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, stamp_of
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.publish.ingest import take_up
+from megalfs.engine.store.path_marks import is_found, note_found, pulled_at
+from megalfs.engine.store.root import REPOS_NAME
+from megalfs.engine.writing.link_file import can_link
+from megalfs.errors import MegalfsError, PolicyError
+from megalfs.hub.cache.cache import HfCache, small_unlinked_in
+from megalfs.hub.cache.guesses import Guesses
+from megalfs.hub.cache.notes import notes_of
+from megalfs.hub.cache.search import (
+    REPO_FOLDER,
+    FoundFile,
+    Model,
+    Places,
+    Unhashed,
+    candidate_folders,
+    directories_in,
+    download_folders,
+    is_folder,
+    is_in_cache,
+    large_files,
+    models_in,
+    repo_of,
+    times_of,
+)
+from megalfs.hub.core.values import CachedCommit, HfFile, HfRepo, best_of, merged
+
+if TYPE_CHECKING:
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.root import Root
+
+log = logging.getLogger(__name__)
+
+RESCAN_BYTES_MIN = 1 << 20  # a smaller file is cheaper to download than to search for
+RESCAN_REST = 20  # the pause before such a search, as a multiple of the last scan's CPU time
+REREAD_S_MIN = 10.0  # the pause after a failed read, or RESCAN_REST times its duration
+KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
+LISTS_NAME = "hub-lists"  # in the root; see `note_list`
+_SHA256 = re.compile(r"[0-9a-f]{64}\Z")
+_SNAPSHOT = re.compile(r"/(models|datasets|spaces|kernels)--[^/]+/snapshots/")
+_restricting = threading.RLock()  # SQLite has no queue: threads that write at once would sleep and try again
+
+
+class _Scan(NamedTuple):
+    located: dict[Oid, FoundFile]
+    files: dict[Oid, list[FoundFile]]
+    unhashed: Unhashed
+    model_ids: set[Oid]
+    times: dict[Path, int | None]
+
+
+def cached_id(folder: str) -> Oid:
+    """The id under which a node tells its cluster's trackers that it has a repository in a cache."""
+    return Oid(hashlib.sha256(b"megalfs:cached:v1\0" + os.fsencode(folder)).digest())
+
+
+class FoundModels:
+    """The models that one store can use. Thread-safe; methods block unless they use the last scan."""
+
+    def __init__(self, store: Store, places: Places) -> None:
+        self._store = store
+        self._places = places
+        searched = (each for place in places.searched for each in (place, place / "hub"))
+        self._caches = list(map(HfCache, dict.fromkeys((*searched, *places.caches))))
+        self._lists = HfCache(store.root.host / LISTS_NAME)
+        self._lock = threading.Lock()
+        self._files: dict[Oid, list[FoundFile]] = {}
+        self._located: dict[Oid, FoundFile] = {}  # by `look_for`
+        self._guesses = Guesses(store)
+        self._guessed: set[tuple[Oid, Path]] = set()
+        self._local_small: dict[str, list[Path]] = {}  # the small files of `--local-dir` downloads, by git id
+        self._model_ids: set[Oid] = set()
+        self._is_scanned = False
+        self._scanned_ids: set[Oid] = set()
+        self._watched: dict[Path, int | None] = {}  # directories, and their times before the last scan
+        self._rescan_at = self._refresh_at = 0.0
+        self._rescanning = threading.Lock()
+        self._hashing: dict[Oid, threading.Lock] = {}
+        # Each holds until the stamp changes, or the time comes.
+        self._rejected: dict[tuple[Oid, Path], tuple[Stamp, float]] = {}
+        self._shared: set[Oid] = set()
+        self._unopened: set[Oid] = set()  # shared, but the table of readers may still restrict them
+        self._public: set[Oid] = set()  # all files passed to `share`, also those that have yet to arrive
+        self._unlinked: dict[Path, tuple[list[int], dict[str, list[Path]]]] = {}  # see `_small_unlinked`
+
+    def models(self) -> list[Model]:
+        """The models by name."""
+        return watched(partial(models_in, self._places))
+
+    def scan(self) -> set[Oid]:
+        """Lists the directories again. Returns the ids to announce: all large files, and `cached_id` of each model."""
+        with self._lock:
+            began = thread_time()
+            self._located, files, unhashed, ids, times = watched(partial(self._list_all, dict(self._located)))
+            self._shared |= self._read_shared()
+            # A removed file keeps its key, and so stays private until the announcer has dropped it.
+            unseen = self._files.keys() - files.keys()
+            hanging = {oid: [each for each in self._files[oid] if hangs(each.path)] for oid in unseen}
+            self._files, self._is_scanned = hanging | files, True
+            self._model_ids |= ids
+            self._unlinked, self._local_small = {}, unhashed.small
+            self._guesses = Guesses(self._store, unhashed.unnamed)
+            self._rescan_at = time.monotonic() + RESCAN_REST * (thread_time() - began)
+            self._watched, self._scanned_ids = times, ids | files.keys()
+            return self._scanned_ids
+
+    def _list_all(self, located: dict[Oid, FoundFile]) -> _Scan:
+        located = {
+            oid: each for oid, each in located.items() if hangs(each.path) or os.access(each.path, os.R_OK)
+        }
+        files = {oid: [each] for oid, each in located.items()}
+        times = times_of(cache.directory for cache in self._caches)
+        candidates = candidate_folders(self._places, unhashed := Unhashed())
+        times = times_of(chain.from_iterable(map(download_folders, candidates))) | times
+        for folder in candidates:
+            for oid, found in large_files(folder, self._lists, unhashed):
+                files.setdefault(oid, []).append(found)
+        # Tokenizers and the code of models have repositories without large files.
+        folders = {each for each in candidates if is_folder(each / "snapshots")}
+        folders |= {found.model for each in files.values() for found in each}
+        return _Scan(located, files, unhashed, {cached_id(folder.name) for folder in folders}, times)
+
+    def _caches_of(self, repo: HfRepo, blob: str = "") -> Iterator[HfCache]:
+        """The caches in which a repository does not hang. Waits for the first, since a download needs it anyway."""
+        for cache in self._caches:
+            path = f"{cache.directory}/{repo.folder}/blobs/{blob}"
+            if cache is self._caches[0]:
+                wait_for(path)
+            elif hangs(path):
+                continue
+            yield cache
+
+    def would_wait(self, repo: HfRepo) -> bool:
+        """Whether the methods that take this repository would wait for a mount."""
+        return hangs(self._caches[0].directory / repo.folder / "blobs")
+
+    def _scan_once(self) -> None:
+        if not self._is_scanned:
+            self.scan()
+
+    def look_for(self, repo: HfRepo, commit: str, file: HfFile) -> None:
+        """Finds a large file that the last scan missed: it is new, or nothing on the disk names its SHA-256."""
+        self._scan_once()
+        if file.oid is None or self.has(file.oid):
+            return
+        for cache in self._caches_of(repo, file.etag):
+            if (path := cache.find(repo, commit, file)) is not None:
+                self._locate(file.oid, FoundFile(path, cache.directory / repo.folder))
+        if file.size < RESCAN_BYTES_MIN or self.has(file.oid):
+            return
+        # Only a scan finds it in another model, or in a `--local-dir` download.
+        if not self._store.holds(file.oid, may_wait=False):
+            with self._rescanning:
+                if time.monotonic() >= self._rescan_at:
+                    self.scan()
+        if not self.has(file.oid) and (path := self._guesses.guess(repo, file)) is not None:
+            self._guessed.add((file.oid, path))
+            self._locate(file.oid, FoundFile(path, path.parent))
+
+    def _locate(self, oid: Oid, found: FoundFile) -> None:
+        with self._lock:
+            self._located[oid] = found
+            if found not in (files := self._files.setdefault(oid, [])):
+                files.append(found)
+
+    def refresh(self) -> set[Oid]:
+        """As `scan`, but reuses the last result unless a download has changed a directory. It misses some changes."""
+        with self._rescanning:
+            if time.monotonic() >= max(self._rescan_at, self._refresh_at):
+                began, times = thread_time(), self._watched
+                if watched(partial(times_of, times)) != times:
+                    self.scan()
+                else:
+                    self._refresh_at = time.monotonic() + RESCAN_REST * (thread_time() - began)
+        return self._scanned_ids
+
+    def note_list(self, repo: HfRepo, commit: str, files: Iterable[HfFile]) -> None:
+        """Keeps the list of a commit's large files, so that a scan recognises them in a snapshot without symlinks.
+
+        The list is kept in the root. In the cache, it would make offline clients refuse a partly downloaded model.
+        """
+        if large := [file for file in files if file.oid is not None]:
+            with suppress(MegalfsError, OSError):
+                self._lists.directory.mkdir(mode=0o700, exist_ok=True)
+                self._lists.set_files(repo, commit, large)
+
+    def drop_unused_lists(self) -> None:
+        """Removes the lists of commits that no cache has. No download may run, since it notes its list first."""
+        with suppress(OSError):
+            for path in self._lists.directory.glob("*/trees/*.json"):
+                snapshot = Path(path.parents[1].name, "snapshots", path.stem)
+                if all(is_gone(cache.directory / snapshot) for cache in self._caches):
+                    path.unlink()
+
+    def listing(self, repo: HfRepo, revision: str, *, besides: HfCache | None = None) -> CachedCommit | None:
+        """A revision's commit in the first cache that has it, with the files of all caches but `besides`."""
+        caches = (
+            cache
+            for cache in self._caches_of(repo)
+            if besides is None or cache.directory != besides.directory
+        )
+        return merged(cache.listing(repo, revision) for cache in caches)
+
+    def best_listing(
+        self, repo: HfRepo, revision: str, *, besides: HfCache | None = None
+    ) -> CachedCommit | None:
+        """As `listing`. If the first cache lacks files, the commit of another one may be likelier to load."""
+        commits = {cache.commit(repo, revision) for cache in self._caches_of(repo)}
+        if (first := self.listing(repo, revision, besides=besides)) is None:
+            return None
+        others = sorted(filter(None, commits - {first.id}))
+        if not others or any(cache.loadable_commit(repo, first.id) for cache in self._caches_of(repo)):
+            return first
+        listings = [first, *(self.listing(repo, commit, besides=besides) for commit in others)]
+        return best_of([self.counted(repo, each) for each in listings if each is not None])
+
+    def counted(self, repo: HfRepo, commit: CachedCommit) -> CachedCommit:
+        """Looks for the large files of a commit, and sets its `absent_bytes`."""
+        absent = 0
+        for file in commit.files:
+            if file.oid is not None and not self.has(file.oid):
+                self.look_for(repo, commit.id, file)
+                if not (self.has(file.oid) or self._store.holds(file.oid, may_wait=False)):
+                    absent += file.size
+        return replace(commit, absent_bytes=absent)
+
+    def read_small(self, repo: HfRepo, commit: str, file: HfFile) -> bytes | None:
+        """The verified content of a small file, if a cache has it."""
+        for cache in self._caches_of(repo, file.etag):
+            with suppress(OSError):
+                path = cache.find(repo, commit, file)
+                if path is not None and file.has_content(content := path.read_bytes()):
+                    return content
+        return None
+
+    def read_blob(self, repo: HfRepo, git_id: str, *, bytes_max: int) -> bytes | None:
+        """As `read_small`, for a file that is known only by its git id."""
+        for cache in self._caches_of(repo, git_id):
+            with suppress(OSError):
+                size = (cache.directory / repo.folder / "blobs" / git_id).stat().st_size
+                if size <= bytes_max:
+                    return self.read_small(repo, "", HfFile("", size, git_id))
+        unlinked = (self._small_unlinked(cache.directory / repo.folder) for cache in self._caches_of(repo))
+        return _read_first((path for each in unlinked for path in each.get(git_id, ())), git_id, bytes_max)
+
+    def read_local(self, git_id: str, *, bytes_max: int) -> bytes | None:
+        """As `read_blob`, from any `--local-dir` download. Its model is unknown, and may be private."""
+        self._scan_once()
+        return _read_first(self._local_small.get(git_id, ()), git_id, bytes_max)
+
+    def _small_unlinked(self, folder: Path) -> dict[str, list[Path]]:
+        """As `small_unlinked_in`. The result is reused until the next scan, or until a snapshot's directory changes."""
+        try:
+            times_ns = [each.stat().st_mtime_ns for each in (folder / "snapshots").iterdir()]
+        except OSError:
+            return {}
+        known = self._unlinked.get(folder)
+        if known is None or known[0] != times_ns:
+            known = self._unlinked[folder] = times_ns, small_unlinked_in(folder)
+        return known[1]
+
+    def own_folders(self) -> list[Path]:
+        """The repositories' directories in the cache that downloads go to."""
+        return [each for each in directories_in(self._caches[0].directory) if REPO_FOLDER.match(each.name)]
+
+    def sweep(self) -> None:
+        """Removes the links that killed nodes left. A file that has no other name gets its own back."""
+        for path, blob in _kept_in(self._caches[0].directory):  # the other caches are only read
+            with suppress(OSError):
+                with suppress(FileExistsError):
+                    os.link(path, blob)
+                path.unlink()
+
+    def _candidates(self, oid: Oid, *, besides: Path | None = None) -> Iterator[tuple[Path, Stamp]]:
+        """The regular files that may hold a blob, and do not hang. `besides` is as for `hangs`."""
+        for found in self._files.get(oid, ()):
+            if not hangs(found.path, besides=besides) and (usable := self._usable(oid, found)) is not None:
+                yield usable
+
+    def _usable(self, oid: Oid, found: FoundFile) -> tuple[Path, Stamp] | None:
+        path = real_path(found.path)
+        if (oid, path) in self._guessed and self._guesses.is_unpublished(path):
+            return None
+        with suppress(OSError):
+            stamp, (rejected, until) = Stamp.of(path.stat()), self._rejected.get((oid, path), (None, 0.0))
+            if path.is_file() and (stamp != rejected or time.monotonic() >= until):
+                return path, stamp
+        return None
+
+    def has_model(self, repo: HfRepo) -> bool:
+        """Whether a cache has a directory for the repository."""
+        return any(is_folder(cache.directory / repo.folder) for cache in self._caches_of(repo))
+
+    def has(self, oid: Oid) -> bool:
+        """Whether a file from the last scan may hold the blob."""
+        return any(self._candidates(oid))
+
+    def may_have(self, oid: Oid) -> bool:
+        """As `has`, for access rules: a file that hangs counts, since it can return at any moment."""
+        return any(hangs(found.path) or self._usable(oid, found) for found in self._files.get(oid, ()))
+
+    def among(self, oids: Iterable[Oid]) -> set[Oid]:
+        """Those of the blobs that `take_up` would look at. Blocks."""
+        self._scan_once()
+        with self._lock:
+            return self._files.keys() & oids
+
+    def can_link(self, oid: Oid, directory: Path) -> bool:
+        """Whether a blob needs no room in a directory, because its file can be linked there."""
+        return any(can_link(path, directory) for path, _ in self._candidates(oid))
+
+    def foreign_files(self, oid: Oid) -> list[Path]:
+        """The files that may hold a blob and that megalfs did not write, hashed or not."""
+        self._scan_once()
+        return [path for path, _ in self._candidates(oid) if is_foreign(self._store, path)]
+
+    def take_up(
+        self, oid: Oid, progress: Callable[[int], None] | None = None, *, may_wait: bool = True
+    ) -> bool:
+        """Hashes the file of a blob and starts serving it. False if no file holds the blob. Blocks.
+
+        Args:
+            progress: called with bytes hashed; it may raise to stop the hashing.
+            may_wait: for a thread that hashes the same blob. False in a transaction, since that thread needs the index.
+        """
+        self._scan_once()
+        if oid not in self._files:
+            return False
+        candidates = partial(self._candidates, oid, besides=self._caches[0].directory)
+        if not any(candidates()):  # the thread that has the turn may hang
+            return self._is_served(oid)
+        with self._lock:
+            turn = self._hashing.setdefault(oid, threading.Lock())
+        with turn if may_wait else nullcontext():
+            if self._is_served(oid):
+                return True
+            return any(self._hash(oid, path, stamp, progress) for path, stamp in candidates())
+
+    def _is_served(self, oid: Oid) -> bool:
+        return self._store.holds(oid, may_wait=False) and bool(self._store.manifests(oid))
+
+    def _hash(self, oid: Oid, path: Path, stamp: Stamp, progress: Callable[[int], None] | None) -> bool:
+        """As `take_up`, for one file. It gets another try later if it cannot be read to its end."""
+        began, unread = time.monotonic(), stamp.size
+
+        def count(size: int) -> None:
+            nonlocal unread
+            unread -= size
+            if progress is not None:
+                progress(size)
+
+        if take_up_found(self._store, path, oid, progress=count, is_shared=self.is_shared):
+            return True
+        if unread:
+            log.warning("%s cannot be read now, and is not used", path)
+            now = time.monotonic()
+            self._rejected[oid, path] = stamp, now + max(REREAD_S_MIN, RESCAN_REST * (now - began))
+        else:
+            self._reject(oid, path, stamp)
+        return False
+
+    def read(self, oid: Oid, *, bytes_max: int) -> bytes | None:
+        """The proven bytes of a short blob. Hashing it for each reader costs less than a record."""
+        for path, stamp in self._candidates(oid):
+            if stamp.size <= bytes_max:
+                with suppress(OSError, ChangedError), os.fdopen(open_regular(path), "rb") as file:
+                    if hashlib.sha256(content := file.read(stamp.size)).digest() == oid.raw:
+                        return content
+                    self._reject(oid, path, stamp)
+        return None
+
+    def _reject(self, oid: Oid, path: Path, stamp: Stamp) -> None:
+        if (oid, path) in self._guessed:
+            self._guesses.note_wrong(oid, path)
+            self._located.pop(oid, None)  # or the node would go on announcing it
+        else:
+            log.warning("%s is damaged, and is not used", path)
+        self._rejected[oid, path] = stamp, math.inf
+
+    def restrict(self, oids: Iterable[Oid]) -> None:
+        """Restricts the found files of a gated model together. `take_up` would wait for the disk for each one."""
+        if private := list(filter(self.is_private, oids)):
+            _restrict(self._store, private)
+
+    def is_private(self, oid: Oid) -> bool:
+        """Whether an id from `scan` is for the cluster only. For a hashed file, the table of readers decides."""
+        if oid in self._model_ids:
+            return True
+        return oid in self._files and oid not in self._shared and self._store.find(oid) is None
+
+    def is_shared(self, oid: Oid) -> bool:
+        """Whether `share` has made this file public."""
+        return oid in self._shared
+
+    def is_public(self, oid: Oid) -> bool:
+        """Whether this process has seen the file in a public model. It need not be here."""
+        return oid in self._public
+
+    def is_unshared(self, oid: Oid) -> bool:
+        """Whether a file was here before megalfs, and `share` has not made it public. True if its mount hangs."""
+        if oid in self._shared:
+            return False
+        if self.is_private(oid) or any(hangs(place.path) for place in self._store.index.each_place(oid)):
+            return True
+        with waiting():
+            return any(is_found(self._store.root, path) for path, _ in self._candidates(oid))
+
+    def share(self, oids: Iterable[Oid], open_up: Callable[..., None] = lambda *_: None) -> list[Oid]:
+        """Makes found files public. Returns those that were not public before.
+
+        Args:
+            open_up: lifts the restrictions of those files. If it fails, the next call passes them again.
+        """
+        self._scan_once()
+        with self._lock:
+            self._public.update(oids := list(oids))
+            self._unopened.update(oid for oid in oids if oid in self._files and oid not in self._shared)
+            fresh = [oid for oid in oids if oid in self._unopened]
+            self._shared.update(fresh)
+        if not fresh:
+            return []
+        with _restricting:  # a thread may still be writing a restriction that must be lifted
+            pass
+        open_up(*fresh)
+        with self._lock:
+            self._unopened.difference_update(fresh)
+            # Commands append too. A crash may have cut the last line short.
+            with suppress(OSError), open(self._list, "ab", opener=partial(os.open, mode=0o600)) as file:
+                file.write("".join(f"\n{oid}" for oid in fresh).encode())
+        return fresh
+
+    def shared_models(self) -> list[tuple[Model, bool]]:
+        """Each model, and whether `share` has made any of its files public. Needs no scan."""
+        shared = self._read_shared()
+        return [(model, not shared.isdisjoint(model.files)) for model in self.models()]
+
+    @property
+    def _list(self) -> Path:
+        return self._store.root.host / "shared-models"
+
+    def _read_shared(self) -> set[Oid]:
+        with suppress(OSError):
+            return set(map(Oid.parse, filter(_SHA256.match, self._list.read_text("latin-1").split())))
+        return set()
+
+
+def _read_first(paths: Iterable[Path], git_id: str, bytes_max: int) -> bytes | None:
+    """The content of the first file that has this git id."""
+    for path in filterfalse(hangs, paths):
+        with suppress(OSError):
+            size = path.stat().st_size
+            if size <= bytes_max and HfFile("", size, git_id).has_content(content := path.read_bytes()):
+                return content
+    return None
+
+
+def take_up_found(
+    store: Store,
+    path: Path,
+    oid: Oid,
+    *,
+    progress: Callable[[int], None] | None = None,
+    is_shared: bool | Callable[[Oid], bool],
+) -> bool:
+    """As `ingest.take_up`, for a file that the user keeps owning.
+
+    Args:
+        is_shared: if False, only the cluster gets the file, unless it was public before.
+            A function is called after the hashing.
+    """
+
+    def is_private() -> bool:
+        return not (is_shared(oid) if callable(is_shared) else is_shared)
+
+    def coming(oids: Sequence[Oid]) -> None:
+        if not _is_written_here(store, path, oid):
+            note_found(store.root, path)
+        if is_private() and store.find(oid) is None:
+            with _restricting:
+                if is_private():
+                    _restrict(store, oids)
+
+    return take_up(store, path, oid, progress=progress, coming=coming)
+
+
+def _restrict(store: Store, oids: Sequence[Oid]) -> None:
+    """Keeps found files for the cluster, before they are recorded."""
+    from megalfs.engine.store.access import FOUND
+    from megalfs.git.repos.table import Repos  # most pulls need none of its many modules
+
+    with _restricting, closing(Repos(store.root)) as repos:
+        if not all(repos.access.is_restricted_to(FOUND, oid) for oid in oids):
+            own = store.root.load_or_create_key().public
+            repos.access.restrict_found(oids, own, new=store.index.unknown(oids))
+
+
+def _is_written_here(store: Store, path: Path, oid: Oid) -> bool:
+    """Whether a pull is about to record this file, or the index has it. A pull removes its mark after the record."""
+    if is_in_cache(path) and pulled_at(store.root, path) == oid:
+        return True
+    known, stamp = store.index.place_at(path), stamp_of(path)
+    return known is not None and stamp is not None and known[0] == oid and known[1].stamp.is_untouched(stamp)
+
+
+def give_out(store: Store, oids: Iterable[Oid]) -> None:
+    """Lifts the restriction from found files, since the user publishes them."""
+    if not exists(store.root.host / REPOS_NAME):
+        return
+    from megalfs.engine.store.access import FOUND
+    from megalfs.git.repos.table import Repos
+
+    with closing(Repos(store.root)) as repos:
+        private = repos.access.access_lists(oids)
+        repos.access.set_readers_of_all(
+            [oid for oid in private if repos.access.is_restricted_to(FOUND, oid)], ()
+        )
+
+
+# --- kept links -----------------------------------------------------------------------------------------------------
+
+
+def left_in(place: Path) -> Iterator[Path]:
+    """The extra hard links that killed nodes left. Removing a running node's link only costs a rehash."""
+    return (
+        path for path, blob in _kept_in(place) if os.path.lexists(blob) and os.access(path.parent, os.W_OK)
+    )
+
+
+def _kept_in(place: Path) -> Iterator[tuple[Path, Path]]:
+    """The links of `hub/proxy/kept_copy.py`, each with the path of its blob."""
+    for folder in directories_in(place):
+        if REPO_FOLDER.match(folder.name):
+            with suppress(OSError):
+                for path in folder.glob(f"blobs/.{'[0-9a-f]' * 64}*{KEPT_SUFFIX}"):
+                    yield path, path.with_name(path.name[1:65])
+
+
+def restore_name(blob: Path) -> None:
+    """Gives a blob its name back, if a node has freed it for a client."""
+    with suppress(OSError):
+        for path in second_links(blob):
+            os.link(path, blob)
+
+
+def second_links(blob: Path) -> list[Path]:
+    """The links of `hub/proxy/kept_copy.py` for one blob."""
+    return list(blob.parent.glob(f".{blob.name}.*{KEPT_SUFFIX}")) if _SHA256.match(blob.name) else []
+
+
+# --- ownership ------------------------------------------------------------------------------------------------------
+
+
+def is_foreign(store: Store, path: Path) -> bool:
+    """Whether a file exists that megalfs did not write, whatever its content."""
+    if not os.path.lexists(path):
+        return False
+    return is_found(store.root, path) or store.index.place_at(path.absolute()) is None
+
+
+def is_users_blob(store: Store, file: HfFile, place: Path) -> bool:
+    """Whether a blob is the user's if it differs from the Hub's file. The index also lists published edits."""
+    if is_foreign(store, place):
+        return True
+    if file.oid is None:  # damage would have changed the stamp since the record
+        return store.oid_at(place) is not None
+    known = store.index.place_at(real_path(place))
+    return known is not None and known[0] != file.oid and os.path.lexists(place)
+
+
+def is_of_client(path: Path) -> bool:
+    """Whether a file is in a cache, or has the note of a `--local-dir` download."""
+    real = real_path(path)
+    return _SNAPSHOT.search(str(real)) is not None or is_in_cache(real) or any(notes_of(str(real)))
+
+
+def check_ours(root: Root, paths: Iterable[Path]) -> None:
+    """Raises PolicyError if a file was there before megalfs."""
+    for path in paths:
+        if is_found(root, path):
+            raise PolicyError(
+                f"{str(path)!r} was here before megalfs or was moved here, and stays",
+                hint=how_to_remove(path),
+            )
+
+
+def how_to_remove(path: Path) -> str:
+    """A hint that names the command which removes a found file."""
+    folder = next((each for each in (path, *path.parents) if REPO_FOLDER.match(each.name)), Path())
+    if (repo := repo_of(folder.name)) is None:
+        return "hf cache rm removes models" if is_in_cache(path) else "rm removes it"
+    where = "" if folder.parent.name == "hub" else f" --cache-dir {shlex.quote(str(folder.parent))}"
+    return f"hf cache rm {repo.kind.removesuffix('s')}/{repo.name}{where} removes it"

@@ -1,0 +1,50 @@
+"""Finds the symlinks that lead to a blob in the Hub's cache.
+
+A blob and its links must be removed together. `hf cache ls` and `hf cache rm` skip a whole repository that has one
+broken link, and do not count a blob that has no link.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.engine.disk.files import real_path
+from megalfs.hub.cache.search import is_folder, is_in_cache, repo_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def repo_folder(path: Path) -> Path | None:
+    """The repository's directory that has this path below its `blobs` or `snapshots`."""
+    for folder in (each.parent for each in (path, *path.parents) if each.name in {"blobs", "snapshots"}):
+        # A directory that was moved and linked back may have any name.
+        if repo_of(folder.name) or all(is_folder(folder / name) for name in ("blobs", "snapshots", "refs")):
+            return folder
+    return None
+
+
+def is_cached(path: Path) -> bool:
+    """Whether a path is among the blobs or snapshots of a cache. It need not exist."""
+    return is_in_cache(path) or repo_folder(path) is not None
+
+
+def links_to(blob: Path, folder: Path) -> Iterator[Path]:
+    """The symlinks to a blob in all snapshots of a repository. The blob need not exist."""
+    for directory, _, names in os.walk(folder / "snapshots"):
+        for name in names:
+            link = f"{directory}/{name}"  # pathlib is slow, and data sets have many files
+            with suppress(OSError):
+                if os.readlink(link).endswith(blob.name) and real_path(link) == real_path(blob):  # noqa: PTH115
+                    yield Path(link)
+
+
+def drop_broken_links(blob: Path) -> None:
+    """Removes the links to a blob that is gone."""
+    for link in links_to(blob, blob.parents[1]):
+        with suppress(OSError):
+            if not link.exists():
+                link.unlink()

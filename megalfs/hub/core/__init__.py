@@ -1,0 +1,1 @@
+"""Pure values of the Hub: repositories, revisions, and the files of a model."""

@@ -1,0 +1,207 @@
+"""Keeps a node's downloads from taking the room that their clients need, on the disk and in a quota.
+
+A client in the node's cache has a second copy of a file only until that file is whole. Any other client keeps its
+copies, as with `--local-dir`, and may write them to the same disk. The node does not know which further files a client
+wants. So it guesses, and leaves room for each guess that fits the disk at all. A guess is a series of shards. For a
+client outside the cache, the usual patterns of `--include` that match the file are guesses too.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from string import ascii_letters
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from megalfs.engine.disk.claim import PART_SUFFIX
+from megalfs.engine.disk.quota import Quotas, Room
+from megalfs.engine.pull.small.in_memory import FILE_BYTES_MAX
+from megalfs.hub.cache.cache import unlinked_in
+from megalfs.hub.core.values import series_of
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from megalfs.hub.cache.cache import HfCache
+    from megalfs.hub.core.values import HfFile, HfRepo
+    from megalfs.hub.wanted import WantedFile
+
+log = logging.getLogger(__name__)
+
+FILE_BYTES = 8 << 10  # a file's last block, and the client's note
+UNWRITTEN_BYTES_MAX = 160 << 20  # of files that only the node or only its client has written
+QUOTA_S = 0.5  # small files reuse the answer about a quota this long
+REUSE_SHARE, REUSE_S_MAX = 50, 10.0  # a count of missing files is reused for this multiple of its time
+
+
+class Missing:
+    """The files of a commit that the cache lacks, with their total for each guess."""
+
+    def __init__(
+        self, files: Iterable[HfFile] = (), *, stored_bytes: int = 0, is_of_many: bool = False
+    ) -> None:
+        self._files = {file.etag: file for file in files}
+        self._totals: Counter[str | None] = Counter()
+        kinds: Counter[tuple[str, str]] = Counter()
+        self._uncertain_bytes = stored_bytes
+        for file in self._files.values():
+            kinds[_kind(file.path)] += file.size
+            if "-of-" in file.path and (series := series_of(file.path)) is not None:
+                self._totals[series] += file.size
+            if file.oid is None or (is_of_many and file.size <= FILE_BYTES_MAX):
+                self._uncertain_bytes += file.size
+        for kind, size in kinds.items():
+            self._totals.update(dict.fromkeys(_patterns(*kind), size))
+        self._overhead_bytes = FILE_BYTES * len(self._files)
+
+    @property
+    def margin_bytes(self) -> int:
+        """How far the totals may be off for a client outside the cache. It may still hold stored files in memory."""
+        return min(self._uncertain_bytes, UNWRITTEN_BYTES_MAX) + self._overhead_bytes
+
+    def __bool__(self) -> bool:
+        return bool(self._files)
+
+    def rest(self, guess: str | None, *, plus: Collection[str], minus: Collection[str]) -> int:
+        """The bytes of a guess. `plus` and `minus` are the ETags of files to add and to leave out."""
+        rest = self._totals[guess]
+        for file in filter(None, map(self._files.get, {*plus, *minus})):
+            rest -= file.size if guess in _guesses(file.path) else 0
+            rest += 0 if file.etag in minus else file.size
+        return rest
+
+    def remove(self, etag: str) -> None:
+        """Counts a file as stored."""
+        if (file := self._files.pop(etag, None)) is not None:
+            self._totals.subtract(dict.fromkeys(_guesses(file.path), file.size))
+            self._uncertain_bytes += file.size
+
+
+class Space(Struct, frozen=True):
+    """The cache's disk before a download.
+
+    Attributes:
+        room: it includes the partial that the download would resume.
+        missing: empty if the whole commit fits twice.
+        begun_etags: the files that clients are writing in the cache. Empty if this client writes elsewhere.
+        unfinished_bytes: the bytes that the unfinished copies of those files take already.
+    """
+
+    room: Room
+    missing: Missing
+    begun_etags: Collection[str] = ()
+    unfinished_bytes: int = 0
+
+
+class ClientRoom:
+    """One for each node. Thread-safe; all methods but `admits` block."""
+
+    def __init__(self, cache: HfCache) -> None:
+        self._cache = cache
+        self._quotas = Quotas()
+        # The free bytes that a commit needed when it was refused, for each kind of client. Files that were passed
+        # through appear in the cache late or never. Later guesses count them again, and may seem not to fit at all.
+        self._needed: dict[tuple[HfRepo, str, bool], int] = {}
+        self._counts: dict[tuple[HfRepo, str], tuple[Missing, float]] = {}  # each with its expiry
+
+    def measure(self, wanted: WantedFile, blobs: Path, coming_bytes: int) -> Space:
+        """Looks at the disk of a model's `blobs` directory."""
+        room = self._quotas.room(blobs)
+        if not (missing := self._missing(wanted, blobs, room.soft - 2 * coming_bytes)):
+            return Space(room, missing)
+        unfinished = {name for name in _names_in(blobs) if name.endswith((".incomplete", PART_SUFFIX))}
+        own = {name for name in unfinished if name.startswith(f".{wanted.file.etag}.")}
+        room, begun_etags = room.plus(_taken(blobs, own)), {name.partition(".")[0] for name in unfinished}
+        if wanted.file.etag not in begun_etags:
+            return Space(room, missing)
+        return Space(room, missing, begun_etags, _taken(blobs, unfinished - own))
+
+    def admits(self, wanted: WantedFile, space: Space, coming: Mapping[str, int]) -> bool:
+        """Whether the node may store a file, beside its running downloads with their sizes by ETag."""
+        file, is_elsewhere = wanted.file, not space.begun_etags
+        download = wanted.repo, wanted.commit.id, is_elsewhere
+        needed, room = 2 * (file.size + sum(coming.values())), space.room.plus(space.unfinished_bytes)
+        if room.soft < self._needed.get(download, 0):
+            return False
+        margin, etags = space.missing.margin_bytes if is_elsewhere else 0, {file.etag, *coming}
+        for guess in _guesses(file.path) if is_elsewhere else [series_of(file.path)]:
+            rest = space.missing.rest(guess, plus=space.begun_etags, minus=etags)
+            if rest and rest + file.size - margin <= room.hard and room.soft < rest + needed + margin:
+                self._needed[download] = rest + needed + margin
+                return False
+        if space.room.soft < needed:
+            return False
+        for etag in etags:
+            space.missing.remove(etag)
+        return True
+
+    def admits_small(self, files: Sequence[WantedFile], blobs: Path) -> bool:
+        """Whether the node may store files of one commit from memory. Their clients may write them elsewhere."""
+        wanted, coming = files[0], {each.file.etag: each.file.size for each in files[1:]}
+        room = self._quotas.room(blobs, age_s_max=QUOTA_S)
+        if not (
+            is_admitted := self.admits(wanted, Space(room, self._missing(wanted, blobs, room.soft)), coming)
+        ):
+            _warn_of_small(wanted.repo, self._cache.directory)
+        return is_admitted
+
+    def _missing(self, wanted: WantedFile, blobs: Path, free: int) -> Missing:
+        """Counts the missing files. A data set's list is too long to read for each of them."""
+        commit, began = (wanted.repo, wanted.commit.id), time.monotonic()
+        if (recent := self._counts.get(commit)) is not None and began < recent[1]:
+            return recent[0]
+        missing = Missing()
+        if free < 2 * sum(file.size + FILE_BYTES for file in wanted.listed):
+            snapshot, names = self._cache.snapshot(*commit), _names_in(blobs)
+            shown = {str(each.path).removeprefix(f"{snapshot}/") for each in unlinked_in(snapshot.parents[1])}
+            absent = [file for file in wanted.listed if file.etag not in names and file.path not in shown]
+            stored_bytes = sum(file.size for file in wanted.listed) - sum(file.size for file in absent)
+            missing = Missing(absent, stored_bytes=stored_bytes, is_of_many=wanted.is_of_many)
+        now = time.monotonic()
+        counts = {key: each for key, each in self._counts.items() if now < each[1]}
+        self._counts = counts | {commit: (missing, now + min(REUSE_SHARE * (now - began), REUSE_S_MAX))}
+        return missing
+
+
+def _guesses(path: str) -> list[str]:
+    """The series of a file, if it is a shard, and its patterns."""
+    return [*filter(None, [series_of(path)]), *_patterns(*_kind(path))]
+
+
+def _kind(path: str) -> tuple[str, str]:
+    """A path up to the first word of its name, and its last two suffixes: "en/train" and ".json.gz"."""
+    name = path.rpartition("/")[2]
+    rest = name.lstrip(ascii_letters)
+    return path.removesuffix(rest), ".".join(["", *rest.split(".")[1:][-2:]])
+
+
+def _patterns(start: str, end: str) -> list[str]:
+    """The patterns of a kind, each once: "*", "en/*", "en/train*", "*.json.gz" and "*.gz"."""
+    folders = (f"{start[: at + 1]}*" for at, letter in enumerate(start) if letter == "/")
+    ends = (f"*{end[at:]}" for at, letter in enumerate(end) if letter == ".")
+    return list(dict.fromkeys(["*", *folders, f"{start}*", *ends]))
+
+
+def _names_in(blobs: Path) -> set[str]:
+    return set(os.listdir(blobs))  # noqa: PTH208 - a Path for each blob costs more than the call
+
+
+def _taken(blobs: Path, names: Iterable[str]) -> int:
+    total = 0
+    for name in names:
+        with suppress(OSError):  # it may be whole by now
+            total += (blobs / name).lstat().st_blocks * 512
+    return total
+
+
+@lru_cache
+def _warn_of_small(repo: HfRepo, cache: Path) -> None:
+    """Warns once, although a data set has many files."""
+    log.warning("cannot store the small files of %s: its clients need the room in %s", repo.path, cache)

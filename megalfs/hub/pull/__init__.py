@@ -1,0 +1,1 @@
+"""Pulls of `hf://` targets, and of single tensors."""

@@ -1,0 +1,139 @@
+"""Pulls chosen tensors of a model into new safetensors files with an index.
+
+It reads the headers of all shards, and then only the chosen tensors.
+"""
+
+from __future__ import annotations
+
+import json
+import posixpath
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from megalfs.engine.disk.target import make_parent
+from megalfs.engine.formats import safetensors
+from megalfs.engine.formats.layout import HEADER_BYTES_MAX, Tensor
+from megalfs.engine.protocol.tally import Tally
+from megalfs.engine.pull.job import Job, small_job
+from megalfs.engine.pull.targets import Wanted
+from megalfs.engine.writing.removing import remove
+from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.hub.core.excerpt import Excerpt
+from megalfs.hub.core.model_files import folder_of, named, other_parts
+from megalfs.hub.pull.excerpt import ExcerptPull
+from megalfs.hub.pull.weights import HfWeights, Shard
+
+if TYPE_CHECKING:
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.pull.request import PullOptions
+    from megalfs.hub.core.values import Commit, HfFile, HfRepo
+    from megalfs.hub.pull.lookup import HfLookup
+
+SOURCE_KEY = "excerpt_of"
+
+
+class HfShare:
+    """Pulls part of one commit into one directory. Methods block."""
+
+    def __init__(
+        self, node: PeerNode, options: PullOptions, repo: HfRepo, commit: Commit, directory: Path
+    ) -> None:
+        self._node = node
+        self._options = options
+        self._repo = repo
+        self._commit = commit
+        self._directory = directory
+        self.notes: list[str] = []
+
+    def split(self, files: Sequence[HfFile], lookup: HfLookup) -> tuple[list[Job], list[HfFile]]:
+        """Jobs for the chosen tensors, and the files that every node needs whole.
+
+        Raises:
+            UsageError: the weights are not safetensors files, or have no such layers or experts.
+        """
+        weights = HfWeights.open(self._node, self._options, lookup, self._repo, self._commit, files)
+        try:
+            return self._split(files, weights)
+        except MegalfsError:
+            for shard in weights.shards:
+                shard.ranges.close()
+            raise
+
+    def _split(self, files: Sequence[HfFile], weights: HfWeights) -> tuple[list[Job], list[HfFile]]:
+        is_chosen = self._options.share.chooser(
+            tensor for shard in weights.shards for tensor in shard.layout.tensors
+        )
+        jobs, chosen = [], dict[str, list[Tensor]]()
+        for shard in weights.shards:
+            if tensors := [tensor for tensor in shard.layout.tensors if is_chosen(tensor.name)]:
+                jobs.append(self._job(shard, tensors))
+                chosen[shard.file.path] = tensors
+            else:
+                shard.ranges.close()
+                if shard.file.fault() is None:
+                    self._drop(self._directory / shard.file.path)
+        main = {shard.file for shard in weights.shards}
+        if weights.index is not None:
+            jobs.append(self._index_job(weights.index, chosen))
+            main.add(weights.index)
+        whole = other_parts(files, main)
+        if skipped := set(files).difference(main, whole):
+            self.notes.append(f"other weights are left out: {named(skipped)}")
+        return jobs, whole
+
+    def _job(self, shard: Shard, tensors: Sequence[Tensor]) -> Job:
+        file = shard.file
+        assert file.oid is not None
+        metadata = safetensors.read_metadata(shard.prefix) | {SOURCE_KEY: f"sha256:{file.oid}"}
+        excerpt = Excerpt.of(shard.layout, metadata, tensors)
+        target = make_parent(self._directory, file.path)
+        job = Job(Wanted(oid=file.oid, name=target.name, size=excerpt.size), target, is_pointer=False)
+
+        def set_oid(oid: Oid) -> None:
+            job.wanted = replace(job.wanted, oid=oid)
+
+        job.pull = ExcerptPull(
+            self._node,
+            shard.ranges,
+            excerpt,
+            target,
+            is_forced=self._options.force,
+            is_private=self._commit.is_restricted,
+            named=set_oid,
+        )
+        return job
+
+    def _drop(self, path: Path) -> None:
+        """Removes the excerpt that an earlier command wrote at this path. Another pull may be faster."""
+        store = self._node.store
+        if store.index.place_at(path.absolute()) is None or path.is_symlink():
+            return
+        with suppress(FileNotFoundError, NotFoundError):
+            if store.at(path) is None and not (path.is_file() and store.may_replace(path)):
+                return
+            with path.open("rb") as file:
+                length = int.from_bytes(file.read(safetensors.LENGTH_BYTES), "little")
+                file.seek(0)
+                header = file.read(safetensors.LENGTH_BYTES + min(length, HEADER_BYTES_MAX))
+            if SOURCE_KEY in safetensors.read_metadata(header):
+                remove(store, path, is_forced=True)
+
+    def _index_job(self, index: HfFile, chosen: dict[str, list[Tensor]]) -> Job:
+        size = sum(tensor.length for tensors in chosen.values() for tensor in tensors)
+        names: dict[str, str] = {}
+        for path, tensors in chosen.items():
+            name = posixpath.relpath(f"/{path}", f"/{folder_of(index)}")
+            names |= {tensor.name: name for tensor in tensors}
+        content = json.dumps({"metadata": {"total_size": size}, "weight_map": names}, indent=2).encode()
+        target = make_parent(self._directory, index.path)
+        return small_job(
+            target,
+            lambda: (content, Tally()),
+            lambda found: found == content,
+            may_replace=lambda: self._options.force or self._node.store.may_replace(target),
+        )

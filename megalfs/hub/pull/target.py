@@ -1,0 +1,272 @@
+"""Parses `hf://` targets, and resolves them with the user's Hub and cache.
+
+hf://org/model                        all files of the branch `main`
+hf://org/model@v1.0/onnx              a directory of a revision; or a file, or a pattern such as *.json
+hf://datasets/org/name                a dataset; `spaces/` is a space, `kernels/` a kernel
+"""
+
+from __future__ import annotations
+
+import glob
+import logging
+import re
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from fnmatch import fnmatch
+from functools import partial
+from pathlib import Path
+from typing import Self
+from urllib.parse import unquote
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from megalfs.engine.net import reach
+from megalfs.errors import ConfigError, MegalfsError, NotFoundError, PolicyError, TemporaryError, UsageError
+from megalfs.hub.cache.cache import HfCache, is_offline, local_files
+from megalfs.hub.cache.lists import recorded_list
+from megalfs.hub.client import Hub, HubLimitError, HubRefusalError
+from megalfs.hub.core.values import CachedCommit, Commit, HfFile, HfRepo, is_provisional
+from megalfs.hub.login import hf_token
+
+log = logging.getLogger(__name__)
+
+HF_SCHEME = "hf://"
+_ESCAPED = re.compile(r"\[([*?\[])\]")
+_REF = re.compile(r"(refs/(?:pr|convert|heads|tags)/[^/]+)(?:/(.*))?\Z")
+
+
+class OtherVersionError(PolicyError):
+    """A directory differs from a stored list, and the Hub cannot say which is newer."""
+
+
+class HfTarget(Struct, frozen=True):
+    """A parsed `hf://` target. An empty pattern means all files."""
+
+    repo: HfRepo
+    revision: str = "main"
+    pattern: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Raises UsageError."""
+        rest = text[len(HF_SCHEME) :].rstrip("/")
+        if rest.startswith("buckets/"):
+            raise UsageError(
+                "a bucket's files have no SHA-256 to verify", hint="hf buckets sync fetches them"
+            )
+        name, at, tail = rest.partition("@")
+        repo, pattern = HfRepo.leading(name)
+        if not at or pattern:
+            return cls(repo, pattern=pattern + at + tail)
+        found = _REF.match(tail)
+        revision, pattern = (found[1], found[2] or "") if found else tail.partition("/")[::2]
+        if not revision:
+            raise UsageError(f"no revision after the @ of {text[:200]!r}")
+        return cls(repo, unquote(revision), pattern)
+
+    def names(self, path: str) -> bool:
+        """Whether the target matches this path in the repository."""
+        return not self.pattern or f"{path}/".startswith(f"{self.pattern}/") or fnmatch(path, self.pattern)
+
+    @property
+    def path(self) -> str:
+        """The path that the pattern spells out, or "" if it has wildcards."""
+        path = _ESCAPED.sub(r"\1", self.pattern)
+        return path if glob.escape(path) == self.pattern else ""
+
+    def shorter(self) -> Self | None:
+        """`gpt2/config.json` as a file of `gpt2`: the oldest repositories have no owner in their name."""
+        owner, _, name = self.repo.name.partition("/")
+        if not name or self.revision != "main":
+            return None
+        pattern = f"{name}/{self.pattern}" if self.pattern else name
+        return replace(self, repo=HfRepo(self.repo.kind, owner), pattern=pattern)
+
+
+class HfListing(Struct, frozen=True):
+    """A resolved target.
+
+    Attributes:
+        files: those that it names.
+        all_files: all files of the commit.
+        is_of_url: the URL of a single file has named the commit, which is therefore the newest.
+        is_confirmed: the Hub has just named the commit. Otherwise a stored answer or a cache has.
+    """
+
+    target: HfTarget
+    commit: Commit
+    files: list[HfFile]
+    all_files: list[HfFile]
+    is_of_url: bool = False
+    is_confirmed: bool = False
+
+
+class HfAccess(Struct, frozen=True, kw_only=True):
+    """The Hub as this user sees it, and the cache of this user's clients.
+
+    Attributes:
+        login: returns the current token, for `logged_in`. Without it, the token of `hub` stays.
+        include, exclude: patterns of paths, as `hf download` reads them.
+        is_offline: only this disk is asked.
+        directory: the destination, if it is not the cache. A client may have stored a list there.
+        root: the root that has the lists of earlier pulls into the directory.
+        prefers_cache: those lists count only if the cache has none.
+        spares_newer: even a forced pull raises `OtherVersionError`.
+        may_choose_none: it is no error if the patterns select no file.
+        keeps_dropped: the directory keeps the files that a new version lacks.
+        on_listing: called with each resolved target before its access is checked, in the thread that resolves it.
+    """
+
+    hub: Hub
+    cache: HfCache
+    login: Callable[[], str] | None = None
+    include: tuple[str, ...] = ()
+    exclude: tuple[str, ...] = ()
+    is_offline: bool = False
+    directory: Path | None = None
+    root: Path | None = None
+    prefers_cache: bool = False
+    spares_newer: bool = False
+    may_choose_none: bool = False
+    keeps_dropped: bool = False
+    on_listing: Callable[[HfListing], None] = lambda _: None
+
+    @classmethod
+    def of(
+        cls,
+        environ: Mapping[str, str],
+        upstream: str | None,
+        *,
+        proxies: Mapping[str, str],
+        include: Iterable[str] = (),
+        exclude: Iterable[str] = (),
+    ) -> Self:
+        """Reads `HF_ENDPOINT`, `HF_TOKEN`, `HF_HOME` and the other variables as the Hub's clients do.
+
+        Args:
+            upstream: the Hub to use if `HF_ENDPOINT` is unset.
+        """
+        url = (environ.get("HF_ENDPOINT") or upstream or "").rstrip("/")
+        return cls(
+            hub=Hub(url, proxies=proxies),
+            login=partial(hf_token, dict(environ)),
+            cache=HfCache.of(environ),
+            include=tuple(include),
+            exclude=tuple(exclude),
+            is_offline=is_offline(environ),
+        )
+
+    def logged_in(self) -> Self:
+        """This access with the user's current token. Blocks."""
+        if self.login is None or self.is_offline:
+            return self
+        return replace(self, hub=replace(self.hub, token=self.login()))
+
+    def files(self, target: HfTarget) -> HfListing:
+        """Resolves a target; from the cache while the Hub is away. Blocks.
+
+        Raises:
+            MegalfsError: the Hub refuses, or is unavailable and the cache lacks the model; or there is no such file.
+        """
+        if not self.hub.url and not self.is_offline:
+            raise ConfigError("no Hub is set", hint="set hub_upstream in the settings, or HF_ENDPOINT")
+        reach.guide(self.hub.url)
+        try:
+            return self._listing(target)
+        except (HubRefusalError, NotFoundError, TemporaryError) as error:
+            if (shorter := target.shorter()) is None:
+                raise
+            is_refused = isinstance(error, HubRefusalError)
+            if not is_refused and not self.cache.commit(shorter.repo, shorter.revision):
+                raise
+            try:
+                return self._listing(shorter)
+            except MegalfsError:
+                raise error from None
+
+    def _listing(self, target: HfTarget) -> HfListing:
+        repo = target.repo
+        commit, all_files = self._all_files(target)
+        found = [file for file in all_files if target.names(file.path)]
+        if literal := target.path or target.pattern:  # a name such as a[1].txt is a pattern too
+            found = [file for file in found if f"{file.path}/".startswith(f"{literal}/")] or found
+        found = self.chosen(found)
+        if not found and not self.may_choose_none:
+            what = repr(target.pattern) if target.pattern else "such file"
+            raise NotFoundError(f"{repo.path} has no {what} at {commit.id[:12]}")
+        listing = HfListing(target, commit, found, all_files)
+        with suppress(TemporaryError):
+            self.hub.check_here()
+            listing = replace(listing, is_confirmed=commit.is_current)
+        self.on_listing(listing)
+        if found and commit.is_restricted and commit.is_current:
+            try:
+                self.hub.check_access(repo, commit.id, max(found, key=lambda file: file.size).path)
+            except (TemporaryError, HubLimitError):
+                # The commit came from a stored Hub response. The files may be on this disk.
+                commit = replace(commit, is_current=False)
+        return replace(listing, commit=commit)
+
+    def chosen(self, files: list[HfFile]) -> list[HfFile]:
+        """The files that the include and exclude patterns select."""
+        return [
+            file
+            for file in files
+            if (not self.include or _fits(file.path, self.include)) and not _fits(file.path, self.exclude)
+        ]
+
+    def _all_files(self, target: HfTarget) -> tuple[Commit, list[HfFile]]:
+        repo = target.repo
+        try:
+            if self.is_offline:
+                raise NotFoundError(
+                    f"{repo.path} is not on this disk at {target.revision!r}",
+                    hint="HF_HUB_OFFLINE is set, so only this disk is used",
+                )
+            commit, files = self.hub.listing(repo, self.hub.commit(repo, target.revision))
+            own = None if commit.is_current else self.directory_list(target)
+            if own is not None and own.id != commit.id:
+                return replace(commit, id=own.id), own.files
+            if is_provisional(files) and (stored := self.cache.files(repo, commit.id)):
+                return commit, stored
+            return commit, files
+        except (NotFoundError, TemporaryError, HubLimitError) as error:
+            if is_refusal(error):
+                raise
+            known = self.directory_list(target) or self.cache.listing(repo, target.revision)
+            if known is None:
+                raise
+            if not self.is_offline:
+                log.warning("%s; using the cache", error)
+            return Commit(known.id, is_restricted=True, is_current=False), known.files
+
+    def directory_list(self, target: HfTarget) -> CachedCommit | None:
+        """The revision that was downloaded into the directory. `hf download --local-dir` leaves a ref in the cache."""
+        if self.directory is None:
+            return None
+        repo, revision = target.repo, target.revision
+        found = None
+        if self.root is not None and not (self.prefers_cache and self.cache.listing(repo, revision)):
+            found = recorded_list(self.root, self.directory, repo, revision)
+        if found is None and (commit := self.cache.commit(repo, revision)) is not None:
+            found = CachedCommit(commit, local_files(self.directory, commit) or [])
+        return found if found is not None and any(target.names(file.path) for file in found.files) else None
+
+
+def _fits(path: str, patterns: Iterable[str]) -> bool:
+    """Matches as the Hub's clients do, which read a backslash as a separator."""
+    path, *patterns = (each.replace("\\", "/") for each in (path, *patterns))
+    return any(fnmatch(path, f"{each}*" if each.endswith("/") else each) for each in patterns)
+
+
+def is_refusal(error: MegalfsError) -> bool:
+    """Whether the Hub has refused a request, and not merely limited the rate."""
+    return isinstance(error, HubRefusalError) and not isinstance(error, HubLimitError)
+
+
+def clients_use_cache(error: MegalfsError) -> bool:
+    """Whether the Hub's clients use their cache after this failure. A missing revision or file stops them."""
+    if isinstance(error, HubRefusalError):
+        return error.reply.header("X-Error-Code") not in {"RevisionNotFound", "EntryNotFound"}
+    return isinstance(error, TemporaryError)

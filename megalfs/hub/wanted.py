@@ -1,0 +1,99 @@
+"""One file of a model that a client asks for, and the Hub as that client sees it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from megalfs.engine.net.web.upstream import Upstream
+from megalfs.engine.pull.request import Located, PullRequest
+from megalfs.engine.pull.small.in_memory import FILES_MIN
+from megalfs.errors import TemporaryError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+    from pathlib import Path
+
+    from megalfs.config import Settings
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.net.limiter import Limiter
+    from megalfs.hub.client import Hub
+    from megalfs.hub.core.values import Commit, HfFile, HfRepo
+
+
+def are_many(files: Iterable[HfFile]) -> bool:
+    """Whether enough files are outside LFS to count as a data set."""
+    return sum(file.oid is None for file in files) >= FILES_MIN
+
+
+class WantedFile(Struct, frozen=True):
+    """A file of a commit, and the Hub with the client's token.
+
+    Attributes:
+        is_listed: a list of files names it. Otherwise see `unlisted.py`.
+        is_of_many: it belongs to a data set. If it is small, it comes from other nodes first, through memory.
+        listed: the files of its commit, if a client may ask for those next.
+    """
+
+    hub: Hub
+    repo: HfRepo
+    commit: Commit
+    file: HfFile
+    is_listed: bool = True
+    is_of_many: bool = False
+    listed: Collection[HfFile] = ()
+
+    @property
+    def oid(self) -> Oid:
+        """The SHA-256, which only large files have."""
+        assert self.file.oid is not None
+        return self.file.oid
+
+    @property
+    def url(self) -> str:
+        """The file's URL at the Hub."""
+        return self.hub.url_of(self.repo, self.commit.id, self.file.path)
+
+    @property
+    def is_hub_away(self) -> bool:
+        """Whether the Hub cannot send the file now."""
+        with suppress(TemporaryError):
+            self.hub.check_here()
+            return not self.commit.is_current
+        return True
+
+    def check_size(self, size: int) -> None:
+        """Raises TemporaryError if the proven file has another size. A cache may list an edited file's size."""
+        if size != self.file.size and not self.commit.is_current:
+            raise TemporaryError(
+                f"a cache has a changed {self.file.path!r}, and {self.hub.url} did not answer"
+            )
+
+    def request(self, settings: Settings, target: Path) -> PullRequest:
+        """The pull of a large file into the cache. A file at `target` must be a damaged one that megalfs wrote."""
+        return PullRequest(
+            oid=self.oid,
+            target=target,
+            name=self.file.path,
+            size=self.file.size,
+            sources=settings.sources,
+            located=Located(origins={self.url: self.hub.headers}),
+            is_secret=self.commit.is_restricted,
+            uses_lan=settings.discover,
+            may_replace=lambda: True,
+            syncs=False,  # the node syncs the file once no client waits
+        )
+
+    def upstream(self, limiter: Limiter, *, may_pause: bool = True) -> Upstream:
+        """The Hub as a source of its bytes. With `may_pause`, a read sits out a short rate limit."""
+        hub = self.hub
+        return Upstream(
+            self.url,
+            headers=hub.headers,
+            proxies=hub.proxies,
+            size=self.file.size,
+            limiter=limiter,
+            may_pause=may_pause,
+        )

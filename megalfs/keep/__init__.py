@@ -1,0 +1,1 @@
+"""Machines that keep named models by themselves: subscriptions, versions, roll-outs and the fleet."""

@@ -1,0 +1,316 @@
+"""A tracker's view of a cluster: the names that each machine keeps, and problems that need attention.
+
+One document serves the web page, `megalfs fleet` and programs. A machine that stops reporting stays listed for a day,
+since operators need to see dead machines.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from itertools import accumulate
+from typing import Annotated, Literal, TypeAlias
+
+from msgspec import Meta, Struct, field, msgpack
+from msgspec.structs import replace
+
+from megalfs.engine.protocol.node_key import KEY_BYTES, NodeKey
+from megalfs.engine.protocol.places import network_of
+from megalfs.keep.core.keep import HUB_NAMES, Disk, Kept, without_channel
+
+SILENT_S = 210.0  # a tracker forgets peers after the same time
+REMEMBERED_S = 86400.0
+NODES_MAX = 4096
+NAMES_MAX = 4096  # of one machine
+OLDER_NAMES_MAX = 256  # the limit of trackers up to version b3f75ce; they refuse a machine with more
+TEXT_CHARS_MAX = 64 << 20  # for all machines together: without a cluster_secret any client can report
+MESSAGE_BYTES_MAX = 900_000  # a call between nodes carries 1 MiB
+TROUBLE_CHARS_MAX = 1000
+TROUBLES_MAX = 64
+STOPPED = "its node was stopped"
+# At a foreign tracker, this name stands for all gated and private models of a machine.
+PRIVATE = f"{HUB_NAMES}(private)"
+DISK_SHARE_MAX = 0.95
+SLOW_SHARE = 0.25  # of the median rate of the machines that fetch the same name
+SLOW_COUNT_MIN = 3
+EVENTS_MAX = 20
+
+Word = Annotated[str, Meta(max_length=255)]
+Name: TypeAlias = tuple[str, str]
+"""A followed name, and the key that signs it."""
+
+
+class Trouble(Struct, frozen=True):
+    """A problem of the machine itself, with a hint on how to fix it."""
+
+    text: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)]
+    hint: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)] = ""
+    is_bad: bool = False
+
+    def shortened(self) -> Trouble:
+        """Cuts the texts to the length that trackers accept."""
+        return replace(self, text=self.text[:TROUBLE_CHARS_MAX], hint=self.hint[:TROUBLE_CHARS_MAX])
+
+
+_PROBLEM = "a Hub model has a problem; run megalfs keep on that machine to see it"
+_UNNAMED = Trouble(
+    "this tracker learns only the names of public Hub models", "give it the machine's cluster_secret"
+)
+
+
+def count_fitting(items: Sequence[Struct]) -> int:
+    """Returns how many leading items fit into one call between nodes, at least one if there is any."""
+    sizes = accumulate(len(msgpack.encode(each)) for each in items)
+    return next((max(1, count) for count, size in enumerate(sizes) if size > MESSAGE_BYTES_MAX), len(items))
+
+
+class MachineState(Struct, frozen=True, kw_only=True):
+    """A machine's report. Rates are in bytes per second.
+
+    Attributes:
+        left: the number of kept names that were omitted because of the tracker's limit.
+    """
+
+    name: Word
+    at: Word
+    rack: Word = ""
+    rate_in: int = 0
+    rate_out: int = 0
+    kept: Annotated[tuple[Kept, ...], Meta(max_length=NAMES_MAX)] = ()
+    disk: Disk
+    troubles: Annotated[tuple[Trouble, ...], Meta(max_length=TROUBLES_MAX)] = ()
+    left: int = 0
+
+    def shortened(self, names_max: int) -> MachineState:
+        """Cuts the report to a tracker's limit of names, preferring names that need attention."""
+        if len(self.kept) <= min(names_max, count_fitting(self.kept)):
+            return self
+        kept = sorted(self.kept, key=lambda each: (each.state == "ready", not each.why))
+        count = count_fitting(kept[:names_max])
+        return replace(self, kept=tuple(kept[:count]), left=len(kept) - count)
+
+    def without(self, private: Collection[str]) -> MachineState:
+        """The report for a foreign tracker. One entry replaces the private names, and has the worst of their states."""
+        hidden = [each for each in self.kept if each.name in private]
+        if not hidden:
+            return self
+        worst = min(hidden, key=lambda each: (each.state != "failed", each.state == "ready", not each.why))
+        why = worst.why if worst.why in {"", STOPPED} else _PROBLEM
+        entry = Kept(name=PRIVATE, path="", state=worst.state, why=why, code=worst.code, hook=worst.hook)
+        troubles = [
+            Trouble(_PROBLEM, is_bad=each.is_bad) if any(name in each.text for name in private) else each
+            for each in self.troubles
+        ]
+        return replace(
+            self,
+            kept=(*(each for each in self.kept if each.name not in private), entry),
+            troubles=(*troubles, _UNNAMED)[-TROUBLES_MAX:],
+        )
+
+
+class SeenMachine(Struct, frozen=True):
+    """A machine's last report, and its age in seconds."""
+
+    state: MachineState
+    seen_s: float
+
+    @property
+    def order(self) -> tuple[str, str, str]:
+        """The key by which machines are listed."""
+        return self.state.rack, self.state.name, self.state.at
+
+
+class FleetFinding(Struct, frozen=True):
+    """A problem that needs an operator (`bad`), or that is only worth knowing (`slow`)."""
+
+    level: Literal["bad", "slow"]
+    node: str
+    name: str
+    text: str
+    hint: str = ""
+
+
+class SavedReport(Struct, frozen=True):
+    """A machine's report and its time, as a tracker stores them across restarts."""
+
+    key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+    state: MachineState
+    at: float
+
+
+class Fleet(Struct):
+    """The table of one tracker. `now` is in seconds on any monotonic clock."""
+
+    # Indexed by name too: machines cloned from one disk share a key, and each must be listed.
+    _reports: dict[tuple[NodeKey, str], tuple[MachineState, float]] = field(default_factory=dict)
+    _chars: dict[tuple[NodeKey, str], int] = field(default_factory=dict)
+    _hosts: dict[tuple[NodeKey, str], str] = field(default_factory=dict)  # the source of each report
+    _chars_sum: int = 0
+    full_at: float | None = None  # when a machine was last dropped for lack of room
+    # Time, machine and text of each event, newest first.
+    events: list[tuple[float, str, str]] = field(default_factory=list)
+
+    def put(self, key: NodeKey, state: MachineState, *, now: float, host: str = "") -> float:
+        """Replaces a machine's report; returns the seconds until the next report is due."""
+        machine = key, state.name
+        before = self._drop(machine)
+        if not state.kept:  # a publisher, or a machine that keeps nothing any more
+            return 30.0
+        if before is None and len(self._reports) >= NODES_MAX:
+            counts = Counter(self._hosts.values())  # the oldest report of the busiest network goes
+            self._drop(max(self._hosts, key=lambda each: counts[self._hosts[each]]))
+            self.full_at = now
+        while self._reports and self._chars_sum + _chars_of(state) > TEXT_CHARS_MAX:
+            self._drop(max(self._chars, key=self._chars.__getitem__))
+            self.full_at = now
+        self._add(machine, state, now, host)
+        had = {each.name: each.have for each in before[0].kept} if before is not None else {}
+        for each in state.kept:
+            if each.state == "ready" and had.get(each.name) != each.have:
+                self.events.insert(0, (now, state.name, f"{each.name} is ready"))
+        del self.events[EVENTS_MAX:]
+        is_busy = any(each.state == "fetching" for each in state.kept)
+        return max(5.0 if is_busy else 30.0, len(self._reports) / 50)
+
+    def _add(self, machine: tuple[NodeKey, str], state: MachineState, at: float, host: str = "") -> None:
+        self._hosts[machine] = network_of(host)
+        self._reports[machine] = state, at
+        self._chars[machine] = _chars_of(state)
+        self._chars_sum += self._chars[machine]
+
+    def _drop(self, machine: tuple[NodeKey, str]) -> tuple[MachineState, float] | None:
+        self._hosts.pop(machine, None)
+        self._chars_sum -= self._chars.pop(machine, 0)
+        return self._reports.pop(machine, None)
+
+    def forget(self, name: str, *, now: float) -> bool | None:
+        """Forgets a silent or stopped machine. Returns False if it is running, None if it is unknown."""
+        found = {
+            machine: now - at >= SILENT_S or all(each.why == STOPPED for each in state.kept)
+            for machine, (state, at) in self._reports.items()
+            if machine[1] == name
+        }
+        for machine, is_gone in found.items():
+            if is_gone:
+                self._drop(machine)
+        return any(found.values()) if found else None
+
+    def saved(self, *, now: float, date: float) -> list[SavedReport]:
+        """Returns all reports, with their times converted to a clock that now reads `date`."""
+        return [
+            SavedReport(key.raw, state, date - (now - at)) for (key, _), (state, at) in self._reports.items()
+        ]
+
+    def recall(self, saved: Sequence[SavedReport], *, now: float, date: float) -> None:
+        """Restores the result of `saved`. Call it before the first new report."""
+        for each in saved:
+            self._add((NodeKey(each.key), each.state.name), each.state, now - max(0.0, date - each.at))
+
+    def seen(self, *, now: float) -> list[SeenMachine]:
+        """Returns the machines that reported within a day, sorted by name.
+
+        A reinstalled machine has a new key or a new name. Its old entry is dropped, so it does not show as missing.
+        """
+        here = {
+            (word, state.at)
+            for machine, (state, at) in self._reports.items()
+            for word in machine
+            if now - at < SILENT_S
+        }
+        for machine, (state, at) in list(self._reports.items()):
+            is_here = any((word, state.at) in here for word in machine)
+            if now - at > REMEMBERED_S or (now - at >= SILENT_S and is_here):
+                self._drop(machine)
+        found = [SeenMachine(state, now - at) for state, at in self._reports.values()]
+        return sorted(found, key=lambda each: each.order)
+
+
+def brought_up(seen: list[SeenMachine], signed: Mapping[Name, int]) -> list[SeenMachine]:
+    """Marks a name as not ready on machines that have not yet seen its newest version.
+
+    Otherwise all machines would seem to have a version that was just published.
+
+    Args:
+        signed: the newest known version of some names, as `Kept.seq`.
+    """
+    newest = dict(signed)
+    for each in seen:
+        for kept in each.state.kept:
+            # A channel goes back to a lower `seq` when it is withdrawn, so only its records count.
+            if without_channel(kept.name) == kept.name:
+                newest[kept.name, kept.key] = max(kept.seq, newest.get((kept.name, kept.key), 0))
+
+    def as_it_is(kept: Kept) -> Kept:
+        seq = newest.get((kept.name, kept.key)) or kept.seq
+        is_old = kept.key and kept.state == "ready" and kept.have != seq
+        # The version will not arrive if the machine has stopped following, for example with a wrong clock.
+        return replace(kept, seq=seq, state="failed" if kept.why else "fetching", done=0) if is_old else kept
+
+    return [
+        SeenMachine(replace(each.state, kept=tuple(map(as_it_is, each.state.kept))), each.seen_s)
+        for each in seen
+    ]
+
+
+def _chars_of(state: MachineState) -> int:
+    kept = sum(len(each.name) + len(each.key) + len(each.path) + len(each.why) for each in state.kept)
+    return kept + len(state.disk.path)
+
+
+def findings(seen: list[SeenMachine]) -> list[FleetFinding]:
+    """Returns the problems that need attention, the worst first."""
+    found = []
+    for each in seen:
+        state, disk = each.state, each.state.disk
+        if each.seen_s >= SILENT_S:
+            text = f"no report for {each.seen_s / 60:.0f} min"
+            hint = f"is it up? systemctl status megalfs; if it is gone for good: megalfs fleet --forget {state.name}"
+            found.append(FleetFinding("bad", state.name, "", text, hint))
+            continue
+        found += [
+            FleetFinding("bad" if one.is_bad else "slow", state.name, "", one.text, one.hint)
+            for one in state.troubles
+        ]
+        if state.left:
+            text = f"keeps {state.left} more names; this tracker lists only {len(state.kept)}"
+            found.append(FleetFinding("slow", state.name, "", text))
+        # A local version stays when its name cannot be followed, for example because it expired.
+        found += [
+            FleetFinding(
+                "bad" if "failed" in {kept.state, kept.hook} else "slow", state.name, kept.name, kept.why
+            )
+            for kept in state.kept
+            if kept.why
+        ]
+        if disk.total and disk.free < (1 - DISK_SHARE_MAX) * disk.total:
+            found.append(FleetFinding("slow", state.name, "", f"the disk of {disk.path} is nearly full"))
+    return sorted([*found, *_slow(seen)], key=lambda each: each.level)
+
+
+def _slow(seen: list[SeenMachine]) -> list[FleetFinding]:
+    from statistics import median  # every pull imports this module
+
+    rates: dict[str, dict[str, int]] = {}
+    for each in seen:
+        for kept in each.state.kept if each.seen_s < SILENT_S else ():
+            if kept.state == "fetching" and kept.done:
+                rates.setdefault(kept.name, {})[each.state.name] = kept.rate
+    usual = {name: median(of.values()) for name, of in rates.items() if len(of) >= SLOW_COUNT_MIN}
+    return [
+        FleetFinding("slow", node, name, f"{rate / 1e6:.1f} MB/s, the others get {others / 1e6:.1f} MB/s")
+        for name, others in usual.items()
+        for node, rate in rates[name].items()
+        if rate < SLOW_SHARE * others
+    ]
+
+
+def sentence(seen: list[SeenMachine], needing: int) -> str:
+    """`46 of 64 machines have everything. 16 fetch. 2 need you.`"""
+    if not seen:
+        return "No machine has reported yet."
+    whole = sum(each.seen_s < SILENT_S and all(k.state == "ready" for k in each.state.kept) for each in seen)
+    busy = sum(any(k.state == "fetching" for k in each.state.kept) for each in seen if each.seen_s < SILENT_S)
+    parts = [f"{whole} of {len(seen)} machines {'has' if whole == 1 else 'have'} everything."]
+    parts += [f"{busy} {'fetches' if busy == 1 else 'fetch'}."] if busy else []
+    parts += [f"{needing} {'needs' if needing == 1 else 'need'} you."] if needing else []
+    return " ".join(parts)

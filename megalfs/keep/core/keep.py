@@ -1,0 +1,345 @@
+"""Decides from a machine's subscriptions and local versions what to fetch, link and remove.
+
+A subscription has a name, a subscriber and an expiry. The configuration, users and jobs all create subscriptions. The
+only rule for removal is that a version without a subscription may be removed. A named subscriber (a job) is pinned to
+the first version that it found, so that restarted ranks do not mix two versions. Every other subscription follows the
+name to each newer version.
+
+A name such as `llama@canary` is a channel of `llama`. A machine that follows it has the channel's version while the
+channel is published, and the version of `llama` otherwise. Programs find either at the path `llama`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Literal, TypeAlias, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from megalfs.engine.protocol.link import Kind
+from megalfs.engine.protocol.names import SignedName, parse_name
+from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.errors import UsageError
+from megalfs.hub.core.values import HfRepo
+
+VERSIONS = ".versions"  # holds the versions; it is in the directory of models, beside the links to them
+ID_DIGITS = 12
+HUB_SCHEME = "hf://"
+HUB_NAMES = "hf/"  # the prefix of names that come from the Hugging Face Hub instead of a publisher
+
+Location: TypeAlias = tuple[str, str]
+"""The directory of models, and the name in it."""
+HookState: TypeAlias = Literal["", "running", "failed"]
+Locatable = TypeVar("Locatable", "Subscription", "Version")
+
+
+def parse_kept_name(text: str) -> str:
+    """Parses a name for the directory of models; `hf://org/model` becomes `hf/org/model`.
+
+    A subset of files is kept beside the whole repository: `hf://org/model/onnx` becomes `hf/org/model@main/onnx`.
+
+    Raises:
+        UsageError: the name is invalid, or one of its components begins with a dot.
+    """
+    if text.startswith(HUB_SCHEME):
+        text = text.removeprefix(HUB_SCHEME)
+        name, at, revision = text.partition("@")
+        repo, pattern = HfRepo.leading(name)
+        text = HUB_NAMES + (f"{repo.path}@main/{pattern}{at}{revision}" if pattern else text)
+    name = parse_name(text)
+    if any(part.startswith(".") for part in name.split("/")):
+        raise UsageError(f"'{escape_for_terminal(name)}' begins with a dot; a kept name must not")
+    return name
+
+
+def typed_name(name: str) -> str:
+    """A kept name as users type it: `hf://org/model` for `hf/org/model`."""
+    return HUB_SCHEME + name.removeprefix(HUB_NAMES) if name.startswith(HUB_NAMES) else name
+
+
+def without_channel(name: str) -> str:
+    """Returns `llama` for `llama@canary`, and any other name unchanged. In a Hub name, `@` starts a revision."""
+    main, _, channel = name.rpartition("@")
+    is_channel = main and channel and "/" not in channel and not main.endswith("/")
+    return main if is_channel and not name.startswith(HUB_NAMES) else name
+
+
+def _main_location(location: Location) -> Location:
+    return location[0], without_channel(location[1])
+
+
+class Subscription(Struct, frozen=True, kw_only=True):
+    """A request to keep a name on this machine.
+
+    Attributes:
+        who: the subscriber. It is "" for the configuration and for unnamed users, which both follow the name.
+        until: the expiry in seconds since 1970; None if the subscription lasts until it is dropped.
+        oid: the version to which a named subscriber is pinned, once a version is known.
+    """
+
+    name: str
+    directory: str
+    who: str = ""
+    until: float | None = None
+    oid: str | None = None
+
+    @property
+    def location(self) -> Location:
+        """The directory and the subscribed name."""
+        return self.directory, self.name
+
+
+class Version(Struct, frozen=True, kw_only=True):
+    """One version of a name, either on this machine or still to be fetched.
+
+    Attributes:
+        key: the key that signed the name record.
+        seq: the record's sequence number, which is also its signing time in seconds.
+        size: the total size of its files in bytes; 0 if it is not known yet.
+        is_damaged: it lost files while its name linked to it.
+        left_at: when the name switched to another version, in seconds since 1970.
+    """
+
+    name: str
+    directory: str
+    oid: str
+    kind: Kind
+    key: str
+    seq: int
+    size: int = 0
+    is_whole: bool = False
+    is_damaged: bool = False
+    left_at: float | None = None
+
+    @property
+    def location(self) -> Location:
+        """The directory and the name of this version."""
+        return self.directory, self.name
+
+    @property
+    def path(self) -> str:
+        """The path of the version's file or directory."""
+        return f"{self.directory}/{VERSIONS}/{self.name}/{self.oid[:ID_DIGITS]}"
+
+
+class Kept(Struct, frozen=True, kw_only=True):
+    """The status of a name on one machine. Sizes are in bytes, and `rate` is in bytes per second.
+
+    Attributes:
+        seq, have: the newest known version, and the version that the name links to; 0 for none.
+        key: the key that signs the followed name; "" if only pinned jobs subscribe to it.
+        why: why the name is not ready, or the local version is not the newest. `code` is the matching exit code.
+        since: since when the local version may be outdated, in seconds since 1970; 0 if it is current.
+        version: the first digits of the oid that belongs to `seq`.
+        hook: the state of `keep_hook` after the last switch; "" if it succeeded or none is set.
+    """
+
+    name: str
+    path: str
+    seq: int = 0
+    have: int = 0
+    key: str = ""
+    state: Literal["ready", "fetching", "failed"] = "fetching"
+    bytes: int = 0
+    done: int = 0
+    rate: int = 0
+    why: str = ""
+    code: int = 0
+    since: int = 0
+    version: str = ""
+    hook: HookState = ""
+
+    def answers_to(self, name: str) -> bool:
+        """Whether this entry is `name`, or the channel that programs find under `name`."""
+        return name == self.name or (name == without_channel(self.name) and self.path.endswith(f"/{name}"))
+
+
+class Disk(Struct, frozen=True, kw_only=True):
+    """The disk that holds the models. Sizes are in bytes; `ours` counts each file of the models once."""
+
+    path: str
+    total: int
+    free: int
+    ours: int
+
+
+class Keeping(Struct, frozen=True, kw_only=True):
+    """The names that one machine keeps, and their disk.
+
+    Attributes:
+        private: the names of Hub models that are not known to be public.
+    """
+
+    kept: tuple[Kept, ...] = ()
+    disk: Disk | None = None
+    private: frozenset[str] = frozenset()
+
+
+class Plan(Struct, frozen=True):
+    """The actions that `decide` chose.
+
+    Attributes:
+        fetch: subscribed versions that are incomplete.
+        links: the version that each name must link to; None removes the name.
+        drop: versions to remove now, unless a program has them open.
+        spare: versions to remove in this order when space is needed.
+    """
+
+    fetch: tuple[Version, ...]
+    links: Mapping[Location, Version | None]
+    drop: tuple[Version, ...]
+    spare: tuple[Version, ...]
+
+
+def settle(
+    subscriptions: Iterable[Subscription], newest: Mapping[str, SignedName], *, now: float
+) -> list[Subscription]:
+    """Drops expired subscriptions, and pins each unpinned named subscriber to the newest version."""
+    return [
+        replace(subscription, oid=str(newest[subscription.name].record.oid))
+        if subscription.who and subscription.oid is None and subscription.name in newest
+        else subscription
+        for subscription in subscriptions
+        if subscription.until is None or now < subscription.until
+    ]
+
+
+def with_newest(
+    versions: Iterable[Version], subscriptions: Iterable[Subscription], newest: Mapping[str, SignedName]
+) -> list[Version]:
+    """Adds the newest version of each subscribed name, unless all its subscribers are pinned to other versions.
+
+    The followed record gets the highest `seq`, even if another key or a withdrawn channel signed a later one.
+    """
+    found = {(*version.location, version.oid): version for version in versions}
+    keys = {key: str(key) for key in {each.key for each in newest.values()}}  # base58 is slow
+    oids: dict[Location, list[str]] = {}
+    for directory, name, oid in found:
+        oids.setdefault((directory, name), []).append(oid)
+    for subscription in subscriptions:
+        signed, location = newest.get(subscription.name), subscription.location
+        if signed is not None and (not subscription.who or subscription.oid == str(signed.record.oid)):
+            record = signed.record
+            known = found.get((*location, str(record.oid)))
+            if known is None:
+                oids.setdefault(location, []).append(str(record.oid))
+            found[*location, str(record.oid)] = (
+                replace(known, seq=record.seq, key=keys[signed.key])
+                if known is not None
+                else Version(
+                    name=location[1], directory=location[0], oid=str(record.oid), kind=record.kind,
+                    key=keys[signed.key], seq=record.seq, size=record.size if record.kind == "blob" else 0,
+                )
+            )  # fmt: skip
+            for oid in oids[location]:
+                each = found[*location, oid]
+                if oid != str(record.oid) and each.seq >= record.seq:
+                    found[*location, oid] = replace(each, seq=record.seq - 1)
+    return list(found.values())
+
+
+def by_location(each: Iterable[Locatable]) -> dict[Location, list[Locatable]]:
+    """Groups subscriptions or versions by directory and name."""
+    found: dict[Location, list[Locatable]] = {}
+    for one in each:
+        found.setdefault(one.location, []).append(one)
+    return found
+
+
+def channel_locations(subscriptions: Iterable[Subscription]) -> dict[Location, Location]:
+    """Maps each followed channel to the main name's location, unless that name or a second channel is followed too."""
+    followed: dict[Location, set[Location]] = {}
+    for subscription in subscriptions:
+        if not subscription.who:
+            followed.setdefault(_main_location(subscription.location), set()).add(subscription.location)
+    return {
+        min(locations): main
+        for main, locations in followed.items()
+        if len(locations) == 1 and main not in locations
+    }
+
+
+def decide(
+    subscriptions: Sequence[Subscription],
+    versions: Sequence[Version],
+    *,
+    now: float,
+    grace_s: float,
+    earlier_max: int = 0,
+    withdrawn: Collection[str] = (),
+    former: Collection[Location] = (),
+) -> Plan:
+    """Makes a plan from the results of `settle` and `with_newest`.
+
+    Args:
+        now: in seconds since 1970.
+        grace_s: how long the previous version stays. A program that loads it has nothing open between two files.
+        earlier_max: how many earlier versions of each subscribed name stay while there is space.
+        withdrawn: names that stay on their complete local version.
+        former: the names in an earlier `keep_dir`. They may have the only copy until the new one is complete.
+    """
+    fetch: list[Version] = []
+    links: dict[Location, Version | None] = {}
+    drop: list[Version] = []
+    spare: list[Version] = []
+    all_subscribed, all_here = by_location(subscriptions), by_location(versions)
+    followed = {
+        _main_location(subscription.location) for subscription in subscriptions if not subscription.who
+    }
+    for location in all_subscribed | all_here:
+        subscribed = all_subscribed.get(location, [])
+        here = sorted(all_here.get(location, []), key=lambda each: each.seq, reverse=True)
+        wanted = {subscription.oid for subscription in subscribed if subscription.who}
+        follows = any(not subscription.who for subscription in subscribed)
+        arrived = [each for each in here if each.is_whole or each.is_damaged]
+        if follows:
+            wanted.update(each.oid for each in arrived[:1] + ([] if location[1] in withdrawn else here[:1]))
+        # While the newest version arrives, the name links to the one before. Earlier ones may have been rolled back.
+        usable = arrived[:1] if follows else [each for each in here if each.oid in wanted]
+        target = next((each for each in usable if each.is_whole), None)
+        links[location] = target
+        fetch += [each for each in here if each.oid in wanted and not each.is_whole]
+        is_complete = not any(each.oid in wanted and not each.is_whole for each in here)
+        earlier_left = earlier_max if subscribed else 0
+        for each in here:
+            if each.oid in wanted or each is target:
+                continue
+            is_recent = each.left_at is not None and now < each.left_at + grace_s
+            if each.is_whole and earlier_left:
+                earlier_left -= 1
+                is_recent = True
+            # An incomplete older version helps to fetch the newest, whose files are mostly the same.
+            is_useful = is_recent if each.is_whole else not is_complete
+            (spare if is_useful and (subscribed or _main_location(location) in followed) else drop).append(
+                each
+            )
+    links |= _main_links(subscriptions, versions, links)
+    linked = set(links.values())
+    missing = {location[1] for location in all_subscribed if links[location] is None}
+    moved = {at for at in former if at not in all_subscribed and at[1] in missing}
+    spare += [each for each in drop if each.is_whole and each.location in moved]
+    drop = [each for each in drop if not (each.is_whole and each.location in moved)]
+    spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))
+    drop, spare = ([each for each in found if each not in linked] for found in (drop, spare))
+    return Plan(tuple(fetch), links, tuple(drop), tuple(spare))
+
+
+def _main_links(
+    subscriptions: Sequence[Subscription],
+    versions: Sequence[Version],
+    links: Mapping[Location, Version | None],
+) -> dict[Location, Version | None]:
+    """Points main names at their channels. A machine that joins or leaves a channel keeps its path meanwhile."""
+    found = {main: links.get(main) for location in links if (main := _main_location(location)) != location}
+    channels = channel_locations(subscriptions)
+    found |= {main: links[location] for location, main in channels.items()}
+    followed = {subscription.location for subscription in subscriptions if not subscription.who}
+    waiting = {main for main in (*channels.values(), *followed) if main in found and found[main] is None}
+    waiting -= {
+        _main_location(each.location) for each in versions if each.is_damaged and each.location in followed
+    }
+    for each in sorted(versions, key=lambda each: each.seq):
+        if each.is_whole and each.location not in followed and _main_location(each.location) in waiting:
+            found[_main_location(each.location)] = each
+    return found

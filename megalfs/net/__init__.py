@@ -1,1 +1,0 @@
-"""Adapters to the network: HTTP routes, the peer protocol's sockets, web seeds, trackers."""

@@ -1,1 +1,0 @@
-"""Connections between nodes by key: TLS over TCP, and QUIC."""

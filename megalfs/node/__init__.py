@@ -1,1 +1,0 @@
-"""The shell: event loop, clock, signals. Performs what the core decides."""

@@ -1,1 +1,0 @@
-"""Adapters to the disk: blobs, partials, the index, keys."""

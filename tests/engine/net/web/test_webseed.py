@@ -1,0 +1,91 @@
+"""Headers and framing of plain HTTP servers: each answer is read according to RFC 9110 and 9112."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from adversaries import Origin as Server
+from adversaries import plain_origin
+
+from megalfs.engine.net import reach
+from megalfs.engine.net.web.webseed import Origin
+from megalfs.errors import MegalfsError, OriginRefusedError, RemoteProtocolError
+
+CONTENT = bytes(range(256)) * 1000
+
+
+@pytest.fixture
+def server() -> Iterator[Server]:
+    with plain_origin({"/model": CONTENT}) as made:
+        reach.name([made.url("/")])
+        yield made
+
+
+def ranges(server: Server) -> bytes:
+    """Reads the whole file in ten requests."""
+    origin, size = Origin(server.url("/model"), proxies={}), len(CONTENT) // 10
+    view = memoryview(bytearray(len(CONTENT)))
+    try:
+        for at in range(0, len(CONTENT), size):
+            half = at + size // 2
+            fill = origin.fill_range(at, size, len(CONTENT))
+            fill(view[at:half], lambda _: None)
+            fill(view[half : at + size], lambda _: None)
+    finally:
+        origin.close()
+    return bytes(view)
+
+
+def stream(server: Server, size: int | None) -> bytes:
+    origin = Origin(server.url("/model"), proxies={})
+    try:
+        return b"".join(block for _, block in origin.stream(0, size))
+    finally:
+        origin.close()
+
+
+def test_a_connection_is_used_again_after_an_answer_in_chunks(server: Server) -> None:
+    server.oddity = "chunked"
+    assert ranges(server) == CONTENT
+    assert server.called == 1
+
+
+@pytest.mark.parametrize(
+    "word", ["", "identity", "Identity", "x-gzip", "gzip", "BR", "binary", "identity, identity"]
+)
+def test_a_content_encoding_of_the_stored_file_leaves_it_unchanged(server: Server, word: str) -> None:
+    """Apache labels a model.tar.gz as x-gzip (mod_mime, AddEncoding), but sends the file's own bytes."""
+    server.headers = {"Content-Encoding": word}
+    assert ranges(server) == stream(server, len(CONTENT)) == stream(server, None) == CONTENT
+
+
+def test_compression_in_transit_is_refused(server: Server) -> None:
+    server.oddity = "gzip"
+    for read in (ranges, lambda each: stream(each, len(CONTENT))):
+        with pytest.raises(RemoteProtocolError, match="compresses"):
+            read(server)
+
+
+@pytest.mark.parametrize("tag", ['W/"one"', ""])
+def test_a_weak_or_missing_etag_does_not_count_as_a_change(server: Server, tag: str) -> None:
+    """RFC 9110 section 8.8.3.2: the weak comparison ignores W/."""
+    origin = Origin(server.url("/model"), proxies={})
+    for sent in ('"one"', tag, '"one"'):
+        server.headers = {"ETag": sent}
+        assert origin.fetch_range(0, 9, len(CONTENT)).read() == CONTENT[:9]
+    server.headers = {"ETag": '"two"'}
+    with pytest.raises(MegalfsError, match="changed"):
+        origin.fetch_range(0, 9, len(CONTENT))
+    origin.close()
+
+
+@pytest.mark.parametrize(("pause_s", "is_retryable"), [(2, True), (20, False), (60, False)])
+def test_a_rate_limit_is_final_after_long_pauses(server: Server, monkeypatch, pause_s, is_retryable) -> None:
+    server.oddity = "429"
+    monkeypatch.setattr("megalfs.engine.net.web.webseed.wanted_pause_s", lambda _: pause_s)
+    origin = Origin(server.url("/model"), proxies={})
+    monkeypatch.setattr(origin._is_cut, "wait", lambda _: False)
+    with pytest.raises(OriginRefusedError) as caught:
+        origin.size()
+    assert (caught.value.is_retryable, caught.value.exit_code) == (is_retryable, 11)

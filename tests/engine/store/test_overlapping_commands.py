@@ -1,0 +1,157 @@
+"""A second command runs at a chosen moment of the first, on the same root."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import Any
+
+import pytest
+from helpers_store import MIB, make_store, published, random_bytes
+
+from megalfs.engine.publish import ingest, publish_tree
+from megalfs.engine.publish.ingest import publish
+from megalfs.engine.publish.publishing import publish_path
+from megalfs.engine.publish.unpublishing import unpublish
+from megalfs.engine.store import index
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.writing.gc import collect
+from megalfs.errors import BusyError
+
+HEAD_START_S = 0.2  # a second command that has not ended by then waits for the first
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    with make_store(tmp_path) as opened:
+        yield opened
+
+
+@pytest.fixture
+def other(store: Store) -> Iterator[Store]:
+    with Store(store.root) as opened:
+        opened.count()
+        yield opened
+
+
+def overlap(first: Callable[[], object], *, after: tuple[object, str], second: Callable[[], object]) -> None:
+    """Runs `first`, and starts `second` when the method `after` returns for the first time."""
+    method = getattr(*after)
+    started: list[Future[object]] = []
+
+    def interrupted(*arguments: Any, **options: Any) -> Any:
+        result = method(*arguments, **options)
+        if not started:
+            started.append(pool.submit(second))
+            wait(started, HEAD_START_S)
+        return result
+
+    with ThreadPoolExecutor(1) as pool, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(*after, interrupted)
+        first()
+    started[0].result()
+
+
+def test_a_publish_during_a_repair_is_kept(store: Store, other: Store, tmp_path: Path) -> None:
+    (path := tmp_path / "file").write_bytes(random_bytes(10))
+    store.count()
+    overlap(store.repair, after=(store.index, "_fill"), second=lambda: publish(other, path))
+    assert store.at(path) is not None
+
+
+def test_an_unpublish_during_a_repair_is_kept(store: Store, other: Store, tmp_path: Path) -> None:
+    oid = published(store, tmp_path / "file", b"secret").oid
+    overlap(store.repair, after=(store.index, "_fill"), second=lambda: unpublish(other, tmp_path / "file"))
+    assert not store.holds(oid)
+
+
+def test_a_rebuild_waits_for_a_transaction(store: Store, other: Store, tmp_path: Path) -> None:
+    (path := tmp_path / "file").write_bytes(random_bytes(10))
+    overlap(lambda: publish(store, path), after=(store.index, "put_place"), second=other.index.rebuild)
+    assert store.at(path) is not None
+
+
+def test_a_writer_gives_up_on_a_rebuild_that_hangs(
+    store: Store, other: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    oid = published(store, tmp_path / "file", b"content").oid
+    monkeypatch.setattr(index, "BUSY_TIMEOUT_S", 0.0)
+    with store.index._locked(), pytest.raises(BusyError):
+        other.pin(oid)
+    other.pin(oid)
+
+
+def assert_served(store: Store, path: Path) -> None:
+    """Checks the record of a file or directory, its bytes and its manifest."""
+    oid = store.index.directory_at(path) or store.oid_at(path)
+    assert oid is not None
+    assert store.holds(oid)
+    assert store.encoded_manifest(store.manifests(oid)[0], oid)
+
+
+def test_gc_keeps_a_file_that_is_published_meanwhile(store: Store, other: Store, tmp_path: Path) -> None:
+    published(store, path := tmp_path / "file", b"old")
+    overlap(lambda: collect(store), after=(store, "blobs"), second=lambda: published(other, path, b"newer"))
+    assert_served(store, path)
+
+
+def test_gc_keeps_the_manifest_of_a_file_that_is_being_recorded(
+    store: Store, other: Store, tmp_path: Path
+) -> None:
+    with make_store(tmp_path, "theirs") as theirs:
+        manifest = published(theirs, path := tmp_path / "file", random_bytes(MIB + 1))
+    after = store.sidecars, "write_manifest"
+    overlap(
+        lambda: store.adopt(path, manifest, has_sidecars=True), after=after, second=lambda: collect(other)
+    )
+    assert_served(store, path)
+
+
+@pytest.mark.parametrize("after", [(ingest, "write_new"), (publish_tree, "publish_bytes")])
+def test_gc_keeps_the_tree_of_a_running_publish(
+    store: Store, other: Store, tmp_path: Path, after: tuple[object, str]
+) -> None:
+    (directory := tmp_path / "data").mkdir()
+    (directory / "kept").write_bytes(b"kept")
+    (directory / "log").write_bytes(b"log")
+
+    def delete_and_collect() -> None:
+        (directory / "log").unlink()
+        collect(other)
+
+    overlap(lambda: publish_path(store, directory), after=after, second=delete_and_collect)
+    assert_served(store, directory)
+
+
+def test_gc_removes_the_tree_of_a_killed_publish_later(store: Store) -> None:
+    (path := store.root.blobs / ("a" * 64)).write_bytes(b"megalfs tree 1\n")
+    collect(store)
+    assert path.exists()
+    os.utime(path, (0, 0))
+    collect(store)
+    assert not path.exists()
+
+
+def test_a_file_that_is_published_while_its_twin_is_forgotten_has_a_manifest(
+    store: Store, other: Store, tmp_path: Path
+) -> None:
+    oid = published(store, tmp_path / "first", b"equal").oid
+    overlap(
+        lambda: store.forget(oid),
+        after=(store, "_is_used_by_other_host"),
+        second=lambda: published(other, tmp_path / "second", b"equal"),
+    )
+    assert_served(store, tmp_path / "second")
+
+
+@pytest.mark.parametrize("size", [10, MIB + 1])
+def test_a_file_may_be_unpublished_right_after_its_commit(
+    store: Store, other: Store, tmp_path: Path, size: int
+) -> None:
+    manifest = published(store, path := tmp_path / "file", random_bytes(size))
+    store.forget(manifest.oid)
+    after = store.index, "_commit"
+    overlap(lambda: store.adopt(path, manifest), after=after, second=lambda: unpublish(other, path))
+    assert store.find(manifest.oid) is None

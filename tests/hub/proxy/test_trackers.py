@@ -1,0 +1,134 @@
+"""Only the trackers that may read a gated or private model hear of it."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import numpy as np
+import pytest
+import safetensors.numpy
+from hub_nodes import get, hub_node
+from nodes import until, url
+from stand_in_hub import OWNER, StandInHub
+
+from megalfs.config import Settings
+from megalfs.engine.api import http_server, open_weights, run_pull
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.node.node import PeerNode
+from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.hub.pull.target import HfAccess, HfTarget
+from megalfs.keep.core.keep import HUB_NAMES
+from megalfs.keep.fleet import FleetService
+from megalfs.keep.keeper import Keeper
+from megalfs.keep.kept_models import HubNames
+
+WEIGHTS = safetensors.numpy.save({"a": np.frombuffer(Random(5).randbytes(100_000), np.uint8)})
+FILES = {"model.safetensors": WEIGHTS, "other.bin": b"a second file, so that both are requested in bulk"}
+
+
+@pytest.fixture(scope="module")
+def hub() -> Iterator[StandInHub]:
+    with StandInHub().running() as stand_in:
+        stand_in.add("acme/public", FILES)
+        stand_in.add("acme/private", FILES, is_private=True)
+        yield stand_in
+
+
+def access(home: Path, upstream: str) -> HfAccess:
+    return HfAccess.of({"HF_HOME": str(home), "HF_TOKEN": OWNER}, upstream, proxies={})
+
+
+async def through_a_node(home: Path, upstream: str, name: str, settings: dict[str, Any]) -> None:
+    async with hub_node(home, upstream, **settings) as node:
+        assert (await get(node, f"/{name}/resolve/main/model.safetensors", token=OWNER)).body == WEIGHTS
+
+
+async def by_pull(home: Path, upstream: str, name: str, settings: dict[str, Any]) -> None:
+    with Store(Root.open(home / "root", create=True)) as store:
+        await run_pull(
+            [f"hf://{name}"],
+            PullOptions(hf=access(home, upstream)),
+            store=store,
+            settings=Settings(discover=False, share=False, hub_upstream=upstream, **settings),
+            cwd=home,
+            on_progress=lambda _: None,
+            stop=asyncio.Event(),
+        )
+
+
+async def in_parts(home: Path, upstream: str, name: str, settings: dict[str, Any]) -> None:
+    with Store(Root.open(home / "root", create=True)) as store:
+        weights = await open_weights(
+            HfTarget.parse(f"hf://{name}"),
+            PullOptions(hf=access(home, upstream)),
+            store=store,
+            settings=Settings(discover=False, hub_upstream=upstream, **settings),
+        )
+        weights.shards[0].ranges.close()
+
+
+async def by_keep(home: Path, upstream: str, name: str, settings: dict[str, Any]) -> None:
+    kept = home / "kept"
+    chosen = Settings(discover=False, keep=(HUB_NAMES + name,), keep_dir=str(kept), **settings)
+    with Store(Root.open(home / "root", create=True)) as store:
+        services = [lambda node: Keeper(node, HubNames(node, access(home, upstream))), FleetService]
+        node = PeerNode(store, chosen, store.root.load_or_create_key(), services=services)
+        await node.start(HostPort("127.0.0.1", 0), http=http_server)
+        node.is_ready = True
+        try:
+            await until((kept / HUB_NAMES / name / "model.safetensors").exists)
+            await until(lambda: (report := node.services[1]._last) and report.kept[0].state == "ready")
+        finally:
+            await node.close()
+
+
+@pytest.mark.parametrize(
+    ("download", "case"),
+    [
+        *((each, "foreign") for each in (through_a_node, by_pull, in_parts, by_keep)),
+        *((each, case) for each in (by_pull, in_parts) for case in ("cluster", "allowed", "public")),
+        *((by_keep, case) for case in ("cluster", "allowed", "public")),
+    ],
+)
+def test_a_foreign_tracker_is_not_asked_about_a_private_model(
+    tmp_path: Path,
+    hub: StandInHub,
+    monkeypatch: pytest.MonkeyPatch,
+    download: Callable[[Path, str, str, dict[str, Any]], Awaitable[None]],
+    case: str,
+) -> None:
+    (secret := tmp_path / "secret").write_text("ab" * 32)
+    secret.chmod(0o600)
+    (home := tmp_path / "ann").mkdir()
+    asked: list[Oid] = []
+    heard = bytearray()  # all calls to the tracker
+
+    async def run() -> None:
+        async with hub_node(
+            tmp_path / "head", cluster_secret=str(secret) if case == "cluster" else None
+        ) as head:
+            monkeypatch.setattr(head.announcer, "peers_of", lambda oid, _=None: asked.append(oid) or [])
+            reply = head.calls._reply
+            monkeypatch.setattr(head.calls, "_reply", lambda *call: heard.extend(call[-1]) or reply(*call))
+            settings = {
+                "trackers": (url(head),),
+                "cluster_secret": str(secret),
+                "allow_keys": frozenset([head.key.public] if case == "allowed" else []),
+            }
+            await download(home, hub.url, "acme/public" if case == "public" else "acme/private", settings)
+
+    asyncio.run(run())
+    assert bool(asked) == (case != "foreign")
+    if case == "foreign":
+        assert b"acme" not in heard
+        assert hashlib.sha256(WEIGHTS).digest() not in heard
+    if download is by_keep:
+        assert (b"hf/(private)" if case == "foreign" else b"hf/acme/p") in heard

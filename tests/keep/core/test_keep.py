@@ -1,0 +1,87 @@
+"""The actions that follow from subscriptions and versions, on a virtual clock."""
+
+from __future__ import annotations
+
+import pytest
+
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.names import NameRecord, SignedName
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.errors import UsageError
+from megalfs.keep.core.keep import Subscription, Version, decide, parse_kept_name, with_newest
+
+HOUR = 3600.0
+
+
+def version(seq: int, *, is_whole: bool = True, left_at: float | None = None, name: str = "m") -> Version:
+    """A version whose oid shows its number."""
+    return Version(
+        name=name, directory="/models", oid=f"{seq:x}" * 64, kind="tree", key="k", seq=seq, is_whole=is_whole,
+        left_at=left_at,
+    )  # fmt: skip
+
+
+def plan(
+    *versions: Version, jobs: tuple[int, ...] = (), is_followed: bool = True, now: float = 10 * HOUR
+) -> str:
+    """`fetch / link / drop / spare`, each by numbers."""
+    subscriptions = [
+        Subscription(name="m", directory="/models", who=f"job{seq}", oid=f"{seq:x}" * 64) for seq in jobs
+    ]
+    subscriptions += [Subscription(name="m", directory="/models")] * is_followed
+    found = decide(subscriptions, versions, now=now, grace_s=HOUR)
+    (link,) = found.links.values()
+    groups = (found.fetch, [link] if link is not None else [], found.drop, found.spare)
+    return " / ".join(",".join(str(each.seq) for each in group) for group in groups)
+
+
+def test_the_newest_is_fetched_beside_the_old_one() -> None:
+    assert plan(version(1), version(2, is_whole=False)) == "2 / 1 /  / "
+    assert plan(version(1), version(2)) == " / 2 / 1 / "
+
+
+def test_the_previous_version_stays_for_the_grace_period() -> None:
+    before = version(1, left_at=9.5 * HOUR)
+    assert plan(before, version(2)) == " / 2 /  / 1"
+    assert plan(before, version(2), now=11 * HOUR) == " / 2 / 1 / "
+    assert plan(before, version(2), is_followed=False) == " /  / 2,1 / ", "but not without a subscriber"
+
+
+def test_a_job_stays_on_its_version() -> None:
+    assert plan(version(1), version(2), jobs=(1,)) == " / 2 /  / "
+    assert plan(version(1), version(2), jobs=(1,), is_followed=False) == " / 1 / 2 / "
+    assert plan(version(1, is_whole=False), version(2), jobs=(1,)) == "1 / 2 /  / "
+
+
+def test_a_pinned_job_ignores_a_new_version() -> None:
+    """Otherwise each check would record the version and drop it again."""
+    record = NameRecord(
+        name="m", oid=Oid.parse("2" * 64), size=0, manifest=None, kind="tree", seq=2, expires=3
+    )
+    newest = {"m": SignedName(record, NodeKey(bytes(32)), b"")}
+    job = Subscription(name="m", directory="/models", who="job", oid="1" * 64)
+    assert with_newest([version(1)], [job], newest) == [version(1)]
+    assert len(with_newest([version(1)], [job, Subscription(name="m", directory="/models")], newest)) == 2
+
+
+def test_a_new_key_is_followed_even_if_its_record_is_older() -> None:
+    """A key was replaced: the last version of the old one is newer than what the new one signed first."""
+    record = NameRecord(
+        name="m", oid=Oid.parse("2" * 64), size=0, manifest=None, kind="tree", seq=2, expires=3
+    )
+    newest = {"m": SignedName(record, NodeKey(bytes(32)), b"")}
+    subscription = Subscription(name="m", directory="/models")
+    found = decide([subscription], with_newest([version(5)], [subscription], newest), now=0, grace_s=HOUR)
+    assert [each.oid for each in found.fetch] == ["2" * 64]
+
+
+def test_an_incomplete_older_version_stays_until_the_newest_is_complete() -> None:
+    begun = version(2, is_whole=False)
+    assert plan(version(1), begun, version(3, is_whole=False)) == "3 / 1 /  / 2"
+    assert plan(version(1), begun, version(3)) == " / 3 / 2,1 / "
+
+
+@pytest.mark.parametrize("name", [".versions", "a/.b", "../a", "/a", ""])
+def test_names_that_cannot_stand_beside_the_versions(name: str) -> None:
+    with pytest.raises(UsageError):
+        parse_kept_name(name)

@@ -1,0 +1,121 @@
+"""Names over time: earlier versions, rollback and withdrawal."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+from pathlib import Path
+
+import pytest
+from nodes import get, keeper, publish, running, states, until, url
+
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.names import NameRecord
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.name_history import read_history
+from megalfs.engine.store.naming import NAME_LIFE_S, sign_name, withdraw_name
+from megalfs.engine.store.root import Root
+from megalfs.engine.writing.partial import Partial
+from megalfs.keep.core.keep import Version
+from megalfs.keep.holders import VersionsService
+from megalfs.keep.versions import remove_version
+
+MEANING = NameRecord(name="m", oid=Oid(bytes(32)), size=1, manifest=None, kind="blob", seq=0, expires=0)
+
+
+def test_a_name_is_rolled_back_and_withdrawn(tmp_path: Path) -> None:
+    """A machine that keeps earlier versions fetches nothing for a rollback. Its files stay after a withdrawal."""
+
+    async def run() -> None:
+        async with running(tmp_path / "t", is_tracker=True) as tracker:
+            told = {"trackers": (url(tracker),)}
+            async with running(tmp_path / "store", services=[VersionsService], **told) as store:
+                first = publish(store, tmp_path / "first" / "x", b"first", name="m/")
+                subscriptions = {
+                    "keep": ("m",), "keep_dir": str(tmp_path / "kept"), "keep_versions": 1, "keep_grace": 0.0,
+                    "trusted_keys": frozenset({store.key.public}), **told,
+                }  # fmt: skip
+                services = [keeper(tmp_path / "cache"), VersionsService]
+                async with running(tmp_path / "gpu", services=services, **subscriptions) as gpu:
+                    kept = tmp_path / "kept" / "m" / "x"
+
+                    def holds(content: bytes) -> bool:
+                        return kept.exists() and kept.read_bytes() == content
+
+                    await until(lambda: holds(b"first"))
+                    publish(store, tmp_path / "second" / "x", b"second", name="m/")
+                    await until(lambda: holds(b"second"))
+                    (tmp_path / "first" / "x").unlink()
+                    versions = await ask_versions(store)
+                    assert [len(each["machines"]) for each in versions] == [1, 1], (
+                        "one name for both nodes here"
+                    )
+                    assert [each["is_newest"] for each in versions] == [True, False]
+                    assert (versions[1]["oid"], versions[1]["size"]) == (str(first.link.oid), 5)
+                    old = next(
+                        each
+                        for each in read_history(store.store.root, "m")
+                        if each.record.oid == first.link.oid
+                    )
+                    await asyncio.to_thread(sign_name, store.store, old.record)
+                    received = gpu.swarms.bytes_received()
+                    await until(lambda: holds(b"first"))
+                    assert gpu.swarms.bytes_received() == received
+                    await asyncio.to_thread(withdraw_name, store.store, "m")
+                    await until(lambda: "withdrawn" in gpu.keeping().kept[0].why)
+                    assert holds(b"first")
+                    assert states(gpu.keeping()) == {"m": "ready"}
+                    assert gpu.keeping().kept[0].since == 0, "nothing is wrong"
+                    assert gpu.store.names("m")[0].record.is_withdrawn, "this node passes the withdrawal on"
+
+    async def ask_versions(node: object) -> list[dict[str, object]]:
+        login = {"Authorization": f"Bearer {node.store.root.token()}"}
+        reply = await get(
+            node, "/v1/local/versions", headers=login, method="POST", body=json.dumps({"name": "m"}).encode()
+        )
+        return reply.json()["versions"]
+
+    asyncio.run(run())
+
+
+def test_a_clock_that_is_behind_expires_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Store(Root.open(tmp_path, create=True)) as store:
+        good = sign_name(store, MEANING).record
+        now = time.time()
+        monkeypatch.setattr(time, "time", lambda: now - 3 * NAME_LIFE_S)
+        with caplog.at_level(logging.WARNING):
+            late = sign_name(store, MEANING).record
+        assert late.seq > good.seq
+        assert late.expires > good.expires
+        assert "clock is behind" in caplog.text
+        assert withdraw_name(store, "m").record.is_expired(now)
+
+
+@pytest.mark.parametrize("kind", ["blob", "tree"])
+def test_removing_a_version_removes_its_partials(tmp_path: Path, kind: str) -> None:
+    version = Version(name="m", directory=str(tmp_path), oid="a" * 64, kind=kind, key="k", seq=1)
+    target = Path(version.path, "file" if kind == "tree" else "")
+    target.parent.mkdir(parents=True)
+    with (
+        Store(Root.open(tmp_path / "root", create=True)) as store,
+        Partial.create_or_resume(target, None, root=store.root, oid=MEANING.oid, size=1),
+    ):
+        remove_version(store, version)
+    assert not list((tmp_path / ".versions").iterdir())
+
+
+def test_a_first_name_signed_in_1970_is_warned_of(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Store(Root.open(tmp_path, create=True)) as store:
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", lambda: 100.0)
+            sign_name(store, MEANING)
+        assert "clock says 1970-01-01" in caplog.text
+        caplog.clear()
+        assert not sign_name(store, MEANING).record.is_expired(time.time())
+        assert not caplog.text
