@@ -33,7 +33,7 @@ def as_stranger(
     async def run() -> T:
         with TemporaryDirectory() as directory, Store(Root.open(Path(directory), create=True)) as store:
             node = PeerNode(store, Settings(discover=False), key)
-            node.hub.instance = instance or node.hub.instance
+            node.peers.instance = instance or node.peers.instance
             try:
                 return await work(node)
             finally:

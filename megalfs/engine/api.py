@@ -103,7 +103,7 @@ async def run_pull(
     uses_lan = is_on_its_own and settings.discover
     pulls = PullSet(node, options, cwd, uses_lan=uses_lan)
     names = Names(
-        node.hub,
+        node.peers,
         node.record_questions,
         sources,
         chosen=options.sources.keys,

@@ -339,7 +339,7 @@ class Others:
         self, place: HostPort, asks: Callable[[NodeKey], bool], folder: str, *, is_optional: bool
     ) -> tuple[HostPort, NodeKey] | None:
         """Returns when a suitable node has answered a call. An open session proves nothing: its node may hang."""
-        hub = self._node.hub
+        hub = self._node.peers
 
         async def reach() -> tuple[HostPort, NodeKey] | None:
             async with asyncio.timeout(DIAL_S):
@@ -388,7 +388,7 @@ class Others:
         at, from_trackers = self._places.get(marker, (0.0, []))
         if not from_trackers or node.now() - at > PLACES_S:
             answers = await ask_all(
-                node.hub, node.settings.trackers, listed, is_enough=bool, is_optional=is_optional
+                node.peers, node.settings.trackers, listed, is_enough=bool, is_optional=is_optional
             )
             from_trackers = [place for each in answers.values() if isinstance(each, list) for place in each]
             self._places[marker] = node.now(), from_trackers
@@ -400,7 +400,7 @@ class Others:
         """Whether a tracker is this node or a member of its cluster."""
         place = place_of(tracker)
         try:
-            return self._node.cluster.has((await self._node.hub.connect(place.host, place.port)).key)
+            return self._node.cluster.has((await self._node.peers.connect(place.host, place.port)).key)
         except OwnNodeError:
             return True
 

@@ -196,9 +196,9 @@ class FleetService:
 
     async def _report_to_all(self, state: MachineState) -> float:
         """Reports to all trackers. Returns the seconds until the next report."""
-        await self._record_report(Asker(self._node.key.public, self._node.hub.instance, ""), state)
+        await self._record_report(Asker(self._node.key.public, self._node.peers.instance, ""), state)
         report = partial(self._report_to, state=state)
-        answers = await ask_all(self._node.hub, self._node.settings.trackers, report)
+        answers = await ask_all(self._node.peers, self._node.settings.trackers, report)
         intervals = (RETRY_S if isinstance(each, MegalfsError) else each for each in answers.values())
         return min(intervals, default=RETRY_S)
 
@@ -332,7 +332,7 @@ class FleetService:
                 return await own()
 
         failed: MegalfsError | None = None
-        for answer in (await ask_all(self._node.hub, self._node.settings.trackers, ask)).values():
+        for answer in (await ask_all(self._node.peers, self._node.settings.trackers, ask)).values():
             if isinstance(answer, _Known):
                 return answer
             failed = answer

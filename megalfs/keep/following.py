@@ -96,7 +96,7 @@ class Follower:
         sources = settings.sources
         uses_lan = settings.discover and not sources
         asked = Names(
-            self._node.hub,
+            self._node.peers,
             self._node.record_questions,
             # Only configured keys are trusted. Listing a peer in the settings does not make it trusted.
             replace(sources, strangers=frozenset(map(str, sources.peers))),

@@ -138,13 +138,13 @@ class VersionsService:
         places: dict[HostPort, None] = dict.fromkeys(node.settings.peers)
         is_partial_list = False
         ask = partial(node.announcer.ask, oid=record.oid)
-        for listed in (await ask_all(node.hub, node.settings.trackers, ask, is_enough=bool)).values():
+        for listed in (await ask_all(node.peers, node.settings.trackers, ask, is_enough=bool)).values():
             if isinstance(listed, MegalfsError):
                 is_partial_list = True
             else:
                 places |= dict.fromkeys(listed)
                 is_partial_list |= len(listed) >= PEERS_PER_ANSWER_MAX - 1  # this node is left out
-        own = Asker(node.key.public, node.hub.instance, "")
+        own = Asker(node.key.public, node.peers.instance, "")
         answers = await asyncio.gather(
             self._answer(own, wanted), *(self._ask(place, wanted) for place in places)
         )

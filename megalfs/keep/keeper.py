@@ -704,7 +704,7 @@ class Keeper:
             if version.kind == "blob":
                 await self._make_room(version, {link.oid: version.size})
             contents |= await self._hub.store(version.name, link.oid, partial(self._make_room, version))
-            names = Names(self._node.hub, self._node.record_questions, self._settings.sources)
+            names = Names(self._node.peers, self._node.record_questions, self._settings.sources)
             await pulls.run([str(link)], names)
             await asyncio.to_thread(make_read_only, self._node.store, version)
         except MegalfsError as error:

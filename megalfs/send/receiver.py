@@ -151,7 +151,7 @@ class _Search:
 
     async def _begin(self, place: HostPort) -> None:
         node = self._node
-        key = (await node.hub.connect(place.host, place.port)).key
+        key = (await node.peers.connect(place.host, place.port)).key
         if self._places.setdefault(key.raw, place) != place:
             return  # a second exchange, by another address, would replace the sender's first secret
         exchange = KeyExchange(self._code, key, node.key.public, is_sender=False)
@@ -186,7 +186,7 @@ async def _pull(
     stopped = asyncio.Event()
 
     async def stop(asker: Asker, question: SendStop) -> SendStop:
-        if asker.key == (await node.hub.connect(place.host, place.port)).key:
+        if asker.key == (await node.peers.connect(place.host, place.port)).key:
             stopped.set()
         return question
 
@@ -209,7 +209,7 @@ async def _pull(
     reporting = Tasks()
     reporting.start(_repeat(report))
     try:
-        await _run(pulls, link, Names(node.hub, node.record_questions, sources), stopped)
+        await _run(pulls, link, Names(node.peers, node.record_questions, sources), stopped)
         summary = pulls.summary(node.now() - started)
         if deliver is not None:
             await deliver(summary)

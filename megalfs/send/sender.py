@@ -146,7 +146,7 @@ class SendingNode(PeerNode):
         """Tells the receiver first, which would otherwise wait for this node as after an outage."""
         with suppress(MegalfsError, TimeoutError):  # older versions refuse the call
             async with asyncio.timeout(STOP_S_MAX):
-                for session in list(self.hub.sessions.values()):
+                for session in list(self.peers.sessions.values()):
                     if session.key == self._receiver:
                         await self.calls.ask_session(session, STOP, SendStop(), SendStop)
         await super().close()

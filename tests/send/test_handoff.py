@@ -160,7 +160,7 @@ def test_a_sender_that_was_away_is_asked_again(
                 monkeypatch.setattr(owner, name, real)
                 raise TemporaryError("it does not answer")
 
-            owner, name = (bob.hub, "connect") if step == "dial" else (bob.calls, "ask")
+            owner, name = (bob.peers, "connect") if step == "dial" else (bob.calls, "ask")
             real = getattr(owner, name)
             monkeypatch.setattr(owner, name, fail_once)
             search = _Search(bob, sender.code)

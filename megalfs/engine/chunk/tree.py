@@ -19,7 +19,7 @@ from megalfs.engine.protocol.pathrules import escape_for_terminal, path_fault, p
 from megalfs.errors import IntegrityError, PolicyError, UsageError
 
 TREE_BYTES_MAX = 64 << 20
-TREE_ENTRIES_MAX = 200_000  # the largest repositories on the hub have some 100,000 files
+TREE_ENTRIES_MAX = 200_000  # the largest repositories on the Hub have some 100,000 files
 _FIRST_LINE = b"megalfs tree 1\n"
 _VERSION = re.compile(rb"megalfs tree [1-9][0-9]{0,8}\n")
 _FIELDS = re.compile(rb"\n([0-9a-f]{64}) ([0-9]{1,19}) [x-] ([^\n]+)")

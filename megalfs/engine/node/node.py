@@ -1,6 +1,6 @@
 """The node: one process with a store, an HTTP port, peers, and the swarms it takes part in.
 
-It owns the event loop's long-lived parts and little else. The hub manages peers, `swarms.py` manages swarms,
+It owns the event loop's long-lived parts and little else. `Peers` manages connections, `swarms.py` manages swarms,
 `engine/pull` runs each pull, and the announcer talks to trackers.
 
 A higher layer extends a node with a service, which has its own routes and starts and stops with the node.
@@ -50,7 +50,7 @@ from megalfs.engine.node.record_questions import RecordQuestions
 from megalfs.engine.node.referrals import Referrer
 from megalfs.engine.node.relay import WAIT, Relay
 from megalfs.engine.node.watch import Watch
-from megalfs.engine.protocol.messages import Join, PeerAddress, Peers
+from megalfs.engine.protocol.messages import Join, PeerAddress, PeerExchange
 from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.places import host_named_by
@@ -64,7 +64,7 @@ from megalfs.engine.store.state import FileState, state_of
 from megalfs.engine.swarm.announcer import Announcer
 from megalfs.engine.swarm.driver import SwarmDriver
 from megalfs.engine.swarm.last_answers import LastAnswers, places_of
-from megalfs.engine.swarm.peers import PeerHub, PeerHubOptions
+from megalfs.engine.swarm.peers import Peers, PeersOptions
 from megalfs.engine.swarm.questions import Meant
 from megalfs.engine.swarm.swarms import Swarms
 from megalfs.errors import (
@@ -144,12 +144,12 @@ class PeerNode:
         self.guard = self._make_guard()
         labels = Labels(settings.host, settings.rack, settings.zone)
         rng = rng or Random(secrets.randbits(64))  # noqa: S311 - schedules, not secrets
-        self.hub = self._make_hub(_hub_options(settings, labels, is_tracker=is_tracker))
+        self.peers = self._make_peers(_peers_options(settings, labels, is_tracker=is_tracker))
         self.watch = Watch(store, returned=lambda _: self.announcer.wake())
         self.swarms = Swarms(
-            store, settings, self.hub, labels=labels, rng=rng, may_read=self.may_read, doubt=self.watch.wake
+            store, settings, self.peers, labels=labels, rng=rng, may_read=self.may_read, doubt=self.watch.wake
         )
-        self.calls = self.hub.calls
+        self.calls = self.peers.calls
         self.record_questions = RecordQuestions(self.calls)
         self.last_answers = LastAnswers(places_of(settings))
         self._serve_answers()
@@ -157,15 +157,15 @@ class PeerNode:
             store,
             settings,
             self.swarms,
-            self.hub,
+            self.peers,
             is_tracker=is_tracker,
             readable=self.readable,
             last_answers=self.last_answers,
         )
-        self.neighbours = Neighbours(self.hub.instance.hex())
+        self.neighbours = Neighbours(self.peers.instance.hex())
         self.relay = self._make_relay()
         self.door = self._make_door()
-        self.hub.streams.handlers[MEET] = partial(
+        self.peers.streams.handlers[MEET] = partial(
             answer_meeting, take=self.door.take, port=lambda: self.link_port or self.port
         )
         self.reached = self._make_reached()
@@ -182,7 +182,7 @@ class PeerNode:
     def _make_relay(self) -> Relay:
         relay = Relay(self.key, is_open=self.settings.relay)
         relay.knows.append(self.cluster.has)
-        self.hub.streams.handlers[WAIT] = relay.wait
+        self.peers.streams.handlers[WAIT] = relay.wait
         return relay
 
     def _serve_answers(self) -> None:
@@ -201,7 +201,7 @@ class PeerNode:
         )
         answers.serve(self.calls)
         Referrer(
-            self.hub,
+            self.peers,
             self.swarms.labels,
             is_on=self._refers,
             known=self.known,
@@ -214,8 +214,8 @@ class PeerNode:
         is_tracked = self.is_tracker or bool(self.settings.trackers)
         return self.settings.discover or (is_tracked and not socks.server())
 
-    def _make_hub(self, options: PeerHubOptions) -> PeerHub:
-        return PeerHub(
+    def _make_peers(self, options: PeersOptions) -> Peers:
+        return Peers(
             self.key,
             options,
             limits=self.limits,
@@ -240,8 +240,8 @@ class PeerNode:
 
     def _make_door(self) -> FrontDoor:
         return FrontDoor(
-            node=self.hub.accept,
-            lane=self.hub.accept_lane,
+            node=self.peers.accept,
+            lane=self.peers.accept_lane,
             http=self._http_protocol,
             https=self._https_context,
             node_http=lambda: server_context(self.key, ALPN_HTTP),
@@ -250,7 +250,7 @@ class PeerNode:
 
     def _make_reached(self) -> Reached:
         reached = Reached(
-            self.hub, port=lambda: 0 if socks.server() else self.link_port or self.port, take=self.door.take
+            self.peers, port=lambda: 0 if socks.server() else self.link_port or self.port, take=self.door.take
         )
         reached.candidates.append(self._relays)
         reached.listeners.append(self._moved)
@@ -295,7 +295,7 @@ class PeerNode:
             socks.direct("a socket that listens beyond loopback")
         sock = opened or _listen(listen, ports)
         self.host, self.port = sock.getsockname()[:2]
-        self.hub.host, self.hub.port = self.host, 0 if socks.server() else self.port
+        self.peers.host, self.peers.port = self.host, 0 if socks.server() else self.port
         self._unmark.append(reach.listening(self.port))
         if answers_at_once or self.services:
             await self._http_protocol()
@@ -303,7 +303,7 @@ class PeerNode:
         self._answer_at(sock, "" if opened else listen.host)
         for service in self.services:
             await service.start()
-        self.hub.start()
+        self.peers.start()
         self._tasks.keep_running(self.swarms.close_idle)
         self._tasks.keep_running(self.announcer.run)
         self.reached.start(after_s=0.0 if answers_at_once else PULL_S)
@@ -491,7 +491,7 @@ class PeerNode:
         await self.neighbours.close()
         await self.announcer.leave()
         self.swarms.close()
-        await self.hub.close()
+        await self.peers.close()
         await self.relay.close()
         await self.door.close()
         while self._unmark:  # a second call must not remove the mark of the port's next owner
@@ -561,14 +561,14 @@ class PeerNode:
     def _relays(self) -> Iterable[tuple[HostPort, None]]:
         """Nodes that can test our reachability: trackers, and the relays of peers that we dialled."""
         yield from ((place_of(tracker), None) for tracker in self.settings.trackers)
-        for session in list(self.hub.sessions.values()):
+        for session in list(self.peers.sessions.values()):
             for address in session.dialled:
                 if waiting := split_relayed(HostPort(*address)):
                     yield waiting[0], None
 
     def _moved(self) -> None:
         """Notifies trackers and peers that our addresses have changed."""
-        self.hub.relayed = self.reached.relayed
+        self.peers.relayed = self.reached.relayed
         self.announcer.wake()
         for driver in self.swarms.drivers():
             driver.tell_relays(driver.sessions())
@@ -594,18 +594,18 @@ class PeerNode:
         may_read = self.may_read(key, join.oid)
         return driver if driver.admit(key, may_read=may_read, is_complete=join.is_seeder) else None
 
-    def _exchanged(self, session: Session, message: Peers) -> None:
+    def _exchanged(self, session: Session, message: PeerExchange) -> None:
         own = [peer for peer in message.peers if peer.instance == session.hello.instance]
         if own and (driver := self.swarms.driver(message.manifest)) is not None:
             driver.update_addresses(session, own)
         listener = self.peer_listeners.get(message.manifest)
         if listener is not None and self.settings.discover:
-            others = [peer for peer in message.peers if peer.instance != self.hub.instance]
+            others = [peer for peer in message.peers if peer.instance != self.peers.instance]
             listener([replace(peer, host=host_named_by(session.host, peer.host)) for peer in others])
 
 
-def _hub_options(settings: Settings, labels: Labels, *, is_tracker: bool) -> PeerHubOptions:
-    return PeerHubOptions(
+def _peers_options(settings: Settings, labels: Labels, *, is_tracker: bool) -> PeersOptions:
+    return PeersOptions(
         str(settings.advertise) if settings.advertise else "",
         labels,
         settings.connections_max,

@@ -27,7 +27,7 @@ from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.places import is_loopback, is_public
 from megalfs.engine.protocol.relaying import ObservedAddress, at_relay
 from megalfs.engine.swarm.calls import OwnNodeError
-from megalfs.engine.swarm.peers import PeerHub
+from megalfs.engine.swarm.peers import Peers
 from megalfs.errors import MegalfsError, RemoteProtocolError, TemporaryError
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ Candidates = Callable[[], Iterable[tuple[HostPort, NodeKey | None]]]
 class Reached:
     """Tests reachability periodically, and waits at relays if necessary."""
 
-    def __init__(self, hub: PeerHub, *, port: Callable[[], int], take: Callable[[Guest], None]) -> None:
+    def __init__(self, peers: Peers, *, port: Callable[[], int], take: Callable[[Guest], None]) -> None:
         """
         Args:
             port: returns our listening port.
@@ -56,8 +56,8 @@ class Reached:
         """
         self.candidates: list[Candidates] = []
         self.listeners: list[Callable[[], None]] = []  # called when our addresses change
-        self._hub = hub
-        self._key = hub.key
+        self._peers = peers
+        self._key = peers.key
         self._port = port
         self._take = take
         self._seen: dict[HostPort, HostPort] = {}  # the address at which each candidate reached us
@@ -171,7 +171,7 @@ class Reached:
         pause_s = AGAIN_S
         try:
             if key is None:  # a session also conveys more, such as our cluster membership
-                key = (await self._hub.connect(place.host, place.port)).key
+                key = (await self._peers.connect(place.host, place.port)).key
             if key not in self._relays.values():  # it may already be our relay at another address
                 link = await TlsCarrier(self._key).dial(place, key)
                 remote = await PeerStream.on(link, WAIT, str(self._port()))

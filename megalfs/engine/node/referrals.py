@@ -11,7 +11,7 @@ from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.referrals import ReferralTable
 from megalfs.engine.protocol.topology import Labels, Tier, tier_between
 from megalfs.engine.swarm.calls import Asker
-from megalfs.engine.swarm.peers import PeerHub
+from megalfs.engine.swarm.peers import Peers
 from megalfs.engine.swarm.questions import Referrals, WantedReferrals
 from megalfs.errors import NotFoundError
 
@@ -21,7 +21,7 @@ class Referrer:
 
     def __init__(
         self,
-        hub: PeerHub,
+        peers: Peers,
         labels: Labels,
         *,
         is_on: Callable[[], bool],
@@ -34,18 +34,18 @@ class Referrer:
             is_on: whether the settings let this node introduce peers to each other.
             known, readable, readers_of: see these methods of `PeerNode`.
         """
-        self._hub = hub
+        self._peers = peers
         self._labels = labels
         self._is_on = is_on
         self._known = known
         self._readable = readable
         self._readers_of = readers_of
         self._table: ReferralTable[int] = ReferralTable()  # leechers are session ids
-        hub.calls.serve("referrals", WantedReferrals, self._answer)
+        peers.calls.serve("referrals", WantedReferrals, self._answer)
 
     async def _answer(self, asker: Asker, wanted: WantedReferrals) -> Referrals:
         oids, is_public = await for_asker(self._offered, asker.key, list(map(Oid, wanted.oids)))
-        sessions, identity = self._hub.sessions, (asker.key, asker.instance)
+        sessions, identity = self._peers.sessions, (asker.key, asker.instance)
         own = next((each for each in sessions.values() if (each.key, each.hello.instance) == identity), None)
         if own is None or not self._is_on():
             raise NotFoundError("no referrals here")
@@ -69,7 +69,7 @@ class Referrer:
         tier_max = tier_between(labels, self._labels)
         return {
             each.id: tier
-            for each in self._hub.sessions.values()
+            for each in self._peers.sessions.values()
             if each.addresses
             and (tier := tier_between(labels, each.hello.labels)) <= tier_max
             and not (avoided and _address_of(each) in avoided)

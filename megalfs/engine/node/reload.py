@@ -67,7 +67,7 @@ def apply(node: PeerNode, new: Settings) -> tuple[list[str], list[str]]:
     node.limits.change(settings)
     node.last_answers.follow(places_of(settings))
     if "allow_keys" in changed:
-        node.hub.close_unauthorised()
+        node.peers.close_unauthorised()
         node.follow_allow_keys()
     node.announcer.wake()
     return changed, [name for name in differ if name not in CHANGEABLE]

@@ -21,7 +21,7 @@ CHECK_S_MAX = 15.0  # a relay first tries for some seconds to dial the node
 
 async def tracker_warnings(node: PeerNode, trackers: Sequence[str]) -> list[str]:
     """One line for each tracker that does not answer, or that neither reaches this node nor relays for it."""
-    checks = await ask_all(node.hub, trackers, partial(_check, node), is_enough=lambda line: line is None)
+    checks = await ask_all(node.peers, trackers, partial(_check, node), is_enough=lambda line: line is None)
     return [
         f"the tracker {tracker} does not answer: {result}" if isinstance(result, MegalfsError) else result
         for tracker, result in checks.items()
@@ -33,7 +33,7 @@ async def _check(node: PeerNode, tracker: str) -> str | None:
     place = place_of(tracker)
     try:
         async with asyncio.timeout(CHECK_S_MAX):
-            await node.hub.connect(place.host, place.port)
+            await node.peers.connect(place.host, place.port)
             await node.reached.settle_with(place)
     except OwnNodeError:
         return None

@@ -38,7 +38,7 @@ async def find_twin(node: PeerNode) -> HostPort | None:
     key = node.key.public
     for place in await node.announcer.listed_peers(node.settings.trackers, [id_of(key)]):
         with suppress(MegalfsError):
-            if (await node.hub.connect(place.host, place.port)).key == key:
+            if (await node.peers.connect(place.host, place.port)).key == key:
                 return place
     return None
 

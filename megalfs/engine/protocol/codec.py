@@ -33,7 +33,7 @@ from megalfs.engine.protocol.messages import (
     OriginReport,
     OriginState,
     PeerAddress,
-    Peers,
+    PeerExchange,
     Ping,
     Pong,
     Refuse,
@@ -120,7 +120,7 @@ def _payload(message: Message) -> tuple[int, bytes]:  # noqa: PLR0911, PLR0912 -
             return _HELLO, _pack_hello(message)
         case OpenData(count):
             return _OPEN_DATA, bytes([count])
-        case Peers(manifest, peers):
+        case PeerExchange(manifest, peers):
             return _PEERS, manifest.raw + _pack_peers(peers)
         case HaveBases(manifest, oids):
             return _HAVE_BASES, manifest.raw + b"".join([oid.raw for oid in oids])
@@ -303,13 +303,13 @@ def _read_credit(payload: _Payload) -> Credit:
     return Credit(manifest, _within(count, 1, CREDIT_MAX, "credit"))
 
 
-def _read_peers(payload: _Payload) -> Peers:
+def _read_peers(payload: _Payload) -> PeerExchange:
     manifest = payload.manifest()
     peers: list[PeerAddress] = []
     while payload.left:
         _within(len(peers) + 1, 1, PEERS_MAX, "number of peers")
         peers.append(PeerAddress(payload.text(), payload.number(_U16), payload.take(INSTANCE_BYTES)))
-    return Peers(manifest, tuple(peers))
+    return PeerExchange(manifest, tuple(peers))
 
 
 def _read_bases(payload: _Payload) -> HaveBases:

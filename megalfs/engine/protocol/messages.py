@@ -166,7 +166,7 @@ class PeerAddress(Struct, frozen=True, gc=False):
     instance: bytes
 
 
-class Peers(Struct, frozen=True, gc=False):
+class PeerExchange(Struct, frozen=True, gc=False):
     """Peer exchange: nodes of this manifest's swarm that the sender has lately been connected to."""
 
     manifest: ManifestId
@@ -238,7 +238,7 @@ Message = (
     | Join
     | Leave
     | OpenData
-    | Peers
+    | PeerExchange
     | HaveBases
     | Ping
     | Pong

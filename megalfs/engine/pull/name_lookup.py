@@ -34,7 +34,7 @@ from megalfs.engine.pull.targets import Wanted, file_there, files_below, find_sh
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.swarm.asking import BUCKET_S, ask_all, lookups_of
-from megalfs.engine.swarm.peers import OverdueError, PeerHub
+from megalfs.engine.swarm.peers import OverdueError, Peers
 from megalfs.engine.swarm.questions import Meant, WantedMeaning
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, PolicyError, TemporaryError
 from megalfs.hub.pull.target import HF_SCHEME
@@ -62,7 +62,7 @@ class Names(Struct, frozen=True):
         asked: called for each node or bucket that was asked, with the error if it did not answer.
     """
 
-    hub: PeerHub
+    peers: Peers
     questions: RecordQuestions
     sources: Sources
     chosen: frozenset[NodeKey] = frozenset()
@@ -127,7 +127,7 @@ async def _short_elsewhere(text: str, names: Names) -> Wanted | None:
         if str(peer) in names.sources.strangers:
             continue
         with suppress(MegalfsError):
-            meant = await names.hub.calls.ask(peer, "meaning", WantedMeaning(text.lower()), Meant)
+            meant = await names.peers.calls.ask(peer, "meaning", WantedMeaning(text.lower()), Meant)
             oid = Oid.parse(meant.oid)
             if str(oid).startswith(text.lower()) and name_fault(meant.name) is None:
                 return Wanted(oid=oid, name=meant.name, kind="tree" if meant.kind == "tree" else "blob")
@@ -267,7 +267,7 @@ class _Asked:
         def is_enough(records: list[SignedName]) -> bool:
             return not awaits_all and (self._is_any_enough or bool(records))
 
-        answers = await ask_all(names.hub, places, ask, is_enough=is_enough, is_optional=is_optional)
+        answers = await ask_all(names.peers, places, ask, is_enough=is_enough, is_optional=is_optional)
         for place, answer in answers.items():
             if isinstance(answer, MegalfsError):
                 self._failed(place, answer)

@@ -46,7 +46,7 @@ from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import Asker, Digest32, Found, OwnNodeError, Question
 from megalfs.engine.swarm.events import tell, warn
 from megalfs.engine.swarm.last_answers import LastAnswers
-from megalfs.engine.swarm.peers import PeerHub
+from megalfs.engine.swarm.peers import Peers
 from megalfs.engine.swarm.swarms import Swarms
 from megalfs.engine.swarm.troubles import Troubles
 from megalfs.errors import MegalfsError, NotAuthorisedError, UsageError
@@ -106,7 +106,7 @@ class Announcer:
         store: Store,
         settings: Settings,
         swarms: Swarms,
-        hub: PeerHub,
+        peers: Peers,
         *,
         is_tracker: bool,
         readable: Callable[[NodeKey | None, Iterable[Oid]], list[Oid]],
@@ -120,7 +120,7 @@ class Announcer:
         self._store = store
         self._settings = settings
         self._swarms = swarms
-        self._hub = hub
+        self._peers = peers
         self._readable = readable
         self._loop = asyncio.get_running_loop()
         self._wake = swarms.has_news
@@ -144,8 +144,8 @@ class Announcer:
         self.last_answers = last_answers
         self.also: set[Oid] = set()  # ids of services, announced like blobs
         self.found: set[Oid] = set()  # files of models found on disk, hashed or not
-        hub.calls.serve("announce", TrackerAnnouncement, self._announced)
-        hub.calls.serve("peers", _PeersQuery, self._listed)
+        peers.calls.serve("announce", TrackerAnnouncement, self._announced)
+        peers.calls.serve("peers", _PeersQuery, self._listed)
 
     # --- as a client ---------------------------------------------------------------------------------------
 
@@ -285,11 +285,11 @@ class Announcer:
 
     async def _is_ours(self, tracker: str) -> bool:
         """Whether a tracker has proven that it belongs to our cluster."""
-        if self._hub.cluster.is_alone:
+        if self._peers.cluster.is_alone:
             return False
         place = place_of(tracker)
         try:
-            return self._hub.cluster.has((await self._hub.connect(place.host, place.port)).key)
+            return self._peers.cluster.has((await self._peers.connect(place.host, place.port)).key)
         except OwnNodeError:
             return True
         except MegalfsError:
@@ -300,9 +300,9 @@ class Announcer:
         states = self._store.states().items()
         held = {oid for oid, state in states if state in {FileState.WHOLE, FileState.SUSPECT}}
         # Include followed names, so that a name stays known while any machine with its blob is up.
-        keys = self._settings.trusted_keys | {self._hub.key.public}
+        keys = self._settings.trusted_keys | {self._peers.key.public}
         names = self.shareable([signed for signed in self._store.names() if signed.key in keys])
-        names.sort(key=lambda each: (each.key != self._hub.key.public, -each.record.seq))
+        names.sort(key=lambda each: (each.key != self._peers.key.public, -each.record.seq))
         # Start with the blobs that peers request first. The files of directories follow.
         blobs = dict.fromkeys(self.also, True)
         blobs |= {
@@ -327,7 +327,7 @@ class Announcer:
                 parts.append(
                     TrackerAnnouncement(
                         host=advertise.host if advertise else "",
-                        port=(advertise.port or self._hub.port) if advertise else self._hub.port,
+                        port=(advertise.port or self._peers.port) if advertise else self._peers.port,
                         labels=self._swarms.labels,
                         whole=part_listing.whole,
                         partial=part_listing.partial,
@@ -343,7 +343,7 @@ class Announcer:
         """Leaves out followed names whose blobs have not begun to arrive, since they may be private. Blocks."""
         unknown = self._store.index.unknown([each.record.oid for each in names]) - self.found
         unknown -= {driver.manifest.oid for driver in self._swarms.drivers()}
-        own = self._hub.key.public
+        own = self._peers.key.public
         return [
             each
             for each in names
@@ -353,16 +353,16 @@ class Announcer:
     async def leave(self) -> None:
         """Notifies the trackers that this node is leaving."""
         trackers = dict.fromkeys([*self._settings.trackers, *self.scoped])
-        if not trackers or not self._hub.port:
+        if not trackers or not self._peers.port:
             return
         announcement = TrackerAnnouncement(
-            host="", port=self._hub.port, labels=self._swarms.labels, is_leaving=True
+            host="", port=self._peers.port, labels=self._swarms.labels, is_leaving=True
         )
 
         say_goodbye = partial(self._announce, parts=[announcement])
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_S_MAX):
-                await ask_all(self._hub, trackers, say_goodbye, is_optional=True)
+                await ask_all(self._peers, trackers, say_goodbye, is_optional=True)
 
     async def ask(self, tracker: str, oid: Oid) -> list[HostPort]:
         """Returns the peers that one tracker lists for a blob.
@@ -373,7 +373,7 @@ class Announcer:
         sender, listed = await self._ask(tracker, "peers", _PeersQuery(oid.raw), _Listed, self._listed)
         peers = [place_of(tracker)] if listed.is_here else []
         for each in listed.peers:
-            if each.instance != self._hub.instance:
+            if each.instance != self._peers.instance:
                 with contextlib.suppress(UsageError):
                     peers.append(HostPort.parse(str(HostPort(host_named_by(sender, each.host), each.port))))
         return peers
@@ -408,7 +408,7 @@ class Announcer:
         async def lists(tracker: str) -> list[list[HostPort]]:
             return await asyncio.gather(*(listed(tracker, oid) for oid in sample))
 
-        answers = await ask_all(self._hub, trackers, lists, is_enough=any, is_optional=is_optional)
+        answers = await ask_all(self._peers, trackers, lists, is_enough=any, is_optional=is_optional)
         by_blob = zip(*(each for each in answers.values() if isinstance(each, list)), strict=True)
         return list(dict.fromkeys(peer for of_blob in by_blob for peers in of_blob for peer in peers))
 
@@ -422,10 +422,10 @@ class Announcer:
             return True
         place = place_of(tracker)
         try:
-            key = (await self._hub.connect(place.host, place.port)).key
+            key = (await self._peers.connect(place.host, place.port)).key
         except OwnNodeError:
             return True
-        return self._hub.cluster.has(key) or key in self._settings.allow_keys
+        return self._peers.cluster.has(key) or key in self._settings.allow_keys
 
     async def _ask(
         self,
@@ -442,15 +442,15 @@ class Announcer:
         place = place_of(tracker)
         try:
             if isinstance(question, TrackerAnnouncement) and not question.host:
-                session = await self._hub.connect(place.host, place.port)
-                if own := self._hub.unseen_address(session.control.connection):
+                session = await self._peers.connect(place.host, place.port)
+                if own := self._peers.unseen_address(session.control.connection):
                     question = replace(question, host=own.host)
-            session, found = await self._hub.calls.ask_with_session(place, service, question, shape)
+            session, found = await self._peers.calls.ask_with_session(place, service, question, shape)
         except MegalfsError as error:
             self._note_answer(tracker, error)
             if not isinstance(error, OwnNodeError):
                 raise
-            return "", await answer(Asker(self._hub.key.public, self._hub.instance, place.host), question)
+            return "", await answer(Asker(self._peers.key.public, self._peers.instance, place.host), question)
         self._note_answer(tracker, None)
         if isinstance(question, TrackerAnnouncement):
             self._sessions[tracker] = session
@@ -470,7 +470,7 @@ class Announcer:
     def _record(self, asker: Asker, announcement: TrackerAnnouncement) -> _Announced:
         peer = announcement.peer(asker.key, asker.instance, source=asker.host)
         blobs, now = announcement.listing, self._loop.time()
-        if announcement.is_private and not self._hub.cluster.has(asker.key):
+        if announcement.is_private and not self._peers.cluster.has(asker.key):
             raise NotAuthorisedError("private announcements are accepted only from cluster members")
         names = self._names.get(announcement.is_private)
         with self._lock:
@@ -518,7 +518,7 @@ class Announcer:
         if not await for_asker(self._readable, asker.key, [oid]):
             return _Listed(peers, is_here=False)
         # This node is in its own table only if it names itself as a tracker.
-        is_announced = asker.instance != self._hub.instance and (oid in self.found or oid in self.also)
+        is_announced = asker.instance != self._peers.instance and (oid in self.found or oid in self.also)
         return _Listed(peers, is_announced or bool(await for_asker(self._swarms.offers, oid)))
 
     def names(
@@ -546,7 +546,7 @@ class Announcer:
         return found[:PEERS_PER_ANSWER_MAX]
 
     def _tells(self, asker: NodeKey | None, *, is_private: bool) -> bool:
-        return not is_private or self._hub.cluster.has(asker)
+        return not is_private or self._peers.cluster.has(asker)
 
 
 def _only(parts: Sequence[TrackerAnnouncement], oids: set[Oid]) -> list[TrackerAnnouncement]:

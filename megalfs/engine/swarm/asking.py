@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.threads import DaemonPool
 from megalfs.engine.protocol.sources import place_of
-from megalfs.engine.swarm.peers import OverdueError, PeerHub
+from megalfs.engine.swarm.peers import OverdueError, Peers
 from megalfs.errors import MegalfsError
 
 log = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ def lookups_of(_bucket: str) -> BucketLookups:
 
 
 async def ask_all(
-    hub: PeerHub,
+    peers: Peers,
     nodes: Iterable[Node],
     ask: Callable[[Node], Coroutine[Any, Any, T]],
     *,
@@ -90,7 +90,7 @@ async def ask_all(
     tasks = {node: asyncio.create_task(answer_of(node)) for node in places}
     try:
         while pending := {task: places[node] for node, task in tasks.items() if not task.done()}:
-            left_s = max(until - now(), *map(hub.patience_s, pending.values()))
+            left_s = max(until - now(), *map(peers.patience_s, pending.values()))
             timeout = None if left_s == math.inf else left_s
             await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             if not left_s:

@@ -1,7 +1,7 @@
 """Drives one swarm: passes events to the core, performs the returned effects, and runs the timer.
 
 The core makes all decisions, synchronously. Nothing is awaited between reading its state and changing it. Everything
-here runs on the event loop. Lane threads report through the hub, which posts to the loop.
+here runs on the event loop. Lane threads report through `Peers`, which posts to the loop.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from megalfs.engine.protocol.messages import (
     Join,
     Leave,
     PeerAddress,
-    Peers,
+    PeerExchange,
     Request,
     SwarmMessage,
 )
@@ -49,7 +49,7 @@ from megalfs.engine.swarm.core.params import SwarmParams
 from megalfs.engine.swarm.core.peer import PeerKind
 from megalfs.engine.swarm.core.swarm import Swarm
 from megalfs.engine.swarm.events import tell
-from megalfs.engine.swarm.peers import PeerHub
+from megalfs.engine.swarm.peers import Peers
 from megalfs.engine.swarm.reports import Part
 from megalfs.errors import MegalfsError, RemoteProtocolError, StoreError
 
@@ -99,7 +99,7 @@ class SwarmDriver:
 
     def __init__(
         self,
-        hub: PeerHub,
+        peers: Peers,
         manifest: Manifest,
         *,
         have: Bitfield,
@@ -128,7 +128,7 @@ class SwarmDriver:
         """Whether the latest request to an origin failed. A swarm of several nodes sits out a rate limit."""
         self.origin_failures = 0
         self._has_origin_warned = False  # since the last piece from an origin
-        self._hub = hub
+        self._peers = peers
         self._source = source
         self._may_read = may_read
         self._labels = labels
@@ -156,7 +156,7 @@ class SwarmDriver:
         self.swarm = Swarm(
             manifest.id,
             self.parts.lengths,
-            instance=hub.instance,
+            instance=peers.instance,
             have=have,
             chunk_starts=self.parts.chunk_starts,
             params=params,
@@ -217,7 +217,7 @@ class SwarmDriver:
             for message in messages:
                 self.received(session, message)
         except RemoteProtocolError as error:
-            self._hub.ban(session, f"broke the protocol: {error}")
+            self._peers.ban(session, f"broke the protocol: {error}")
 
     def answer(self, session: Session, *, is_accepted: bool) -> None:
         """Answers a deferred Join, if it still waits."""
@@ -261,7 +261,7 @@ class SwarmDriver:
         self._sessions[peer] = session
         self.names[peer] = session.name
         if self._sink is not None and not self.swarm.is_complete:
-            self._hub.want_lanes(session, self._lanes_per_session())
+            self._peers.want_lanes(session, self._lanes_per_session())
         tier = tier_between(self._labels, session.hello.labels)
         self.swarm.connected(
             peer,
@@ -269,9 +269,9 @@ class SwarmDriver:
             tier=tier,
             instance=session.hello.instance,
             now=self._loop.time(),
-            is_stranger=not self._hub.cluster.relies_on(session.key),
+            is_stranger=not self._peers.cluster.relies_on(session.key),
             # A node with several peers starts with short runs, because they may join and exchange pieces.
-            link_rate=session.down.rate(self._loop.time()) if len(self._hub.sessions) == 1 else 0.0,
+            link_rate=session.down.rate(self._loop.time()) if len(self._peers.sessions) == 1 else 0.0,
             link=session.down,
         )
         self._step()
@@ -314,14 +314,14 @@ class SwarmDriver:
         """Sends a peer the addresses of other dialable peers, up to the limit of one message."""
         addresses = tuple(address for other in others for address in _dialable_addresses(other))
         if addresses and session.key not in self._unlisted:
-            session.send(Peers(self.manifest.id, addresses[:EXCHANGED_PEERS_MAX]))
+            session.send(PeerExchange(self.manifest.id, addresses[:EXCHANGED_PEERS_MAX]))
 
     def tell_relays(self, sessions: Iterable[Session]) -> None:
         """Sends peers this node's relayed addresses."""
-        addresses = [PeerAddress(each.host, each.port, self._hub.instance) for each in self._hub.relayed]
+        addresses = [PeerAddress(each.host, each.port, self._peers.instance) for each in self._peers.relayed]
         if addresses and self._exchanges:
             for session in sessions:
-                session.send(Peers(self.manifest.id, tuple(addresses)))
+                session.send(PeerExchange(self.manifest.id, tuple(addresses)))
 
     def update_addresses(self, session: Session, relayed: Sequence[PeerAddress]) -> None:
         """Records the relayed addresses that a peer reports for itself, and passes them on."""
@@ -335,7 +335,7 @@ class SwarmDriver:
         """Sets the number of peers that have joined or are about to. A single peer gets a second lane."""
         self._expected_count = count
         for session in self._sessions.values():
-            self._hub.want_lanes(session, self._lanes_per_session())
+            self._peers.want_lanes(session, self._lanes_per_session())
 
     def _lanes_per_session(self) -> int:
         # Two threads fill two cores. With several peers one lane each is enough, and more only add overhead.
@@ -393,13 +393,13 @@ class SwarmDriver:
     ) -> None:
         """Adds a plain HTTP server that has the whole blob. `headers` are sent only to that server."""
         assert self._sink is not None
-        peer = self._hub.next_peer_id()
+        peer = self._peers.next_peer_id()
         self.names[peer] = name = shown_url(url)
         self._origin_names.add(name)
 
         def report(call: Callable[..., None], *arguments: object, may_wait: bool = False) -> None:
             if not self._is_closed:
-                self._hub.report(call, peer, *arguments, may_wait=may_wait)
+                self._peers.report(call, peer, *arguments, may_wait=may_wait)
 
         progress = LaneReporter(
             verified=lambda _, *run: report(self._verified, *run),
@@ -602,7 +602,7 @@ class SwarmDriver:
 
     def _timed_out(self) -> None:
         self._timer = None
-        self._hub.catch_up()  # a deferred report may show that a peer is alive
+        self._peers.catch_up()  # a deferred report may show that a peer is alive
         if not self._is_closed:
             self.swarm.timeout(now=self._loop.time())
             self._step()
@@ -649,7 +649,7 @@ class SwarmDriver:
 
         def served(is_sent: bool, saved: int) -> None:
             if not self._is_closed:
-                self._hub.report(self._served, peer, Run(first, count), size, is_sent, saved)
+                self._peers.report(self._served, peer, Run(first, count), size, is_sent, saved)
 
         self._sent[peer].open_count += 1
         bases = self.bases.sent_to(session)
@@ -703,7 +703,7 @@ class SwarmDriver:
     def _ban(self, peer: PeerId, reason: str) -> None:
         session = self._sessions.pop(peer, None)
         if session is not None:
-            self._hub.ban(session, reason)
+            self._peers.ban(session, reason)
             self._log_upload(peer)
         elif peer in self._web_seeds:
             if self.names[peer] not in self.differing:
@@ -720,7 +720,7 @@ class SwarmDriver:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        for session in self._hub.sessions.values():  # also those that have not answered yet
+        for session in self._peers.sessions.values():  # also those that have not answered yet
             if session.joins_sent.pop(self.manifest.id, None) is not None or session in self._deferred:
                 session.send(Leave(self.manifest.id))
         for seed in self._web_seeds.values():

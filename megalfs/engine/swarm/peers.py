@@ -1,7 +1,7 @@
-"""This node's connections to peers: dialling, accepting, lanes, bans. Each process has one `PeerHub`.
+"""This node's connections to peers: dialling, accepting, lanes, bans. Each process has one `Peers`.
 
 A node is identified by the key that it proves in TLS, and each process with that key is an instance. Two processes
-share one control connection, regardless of which one dialled. The hub handles sessions and messages, not pieces. It
+share one control connection, regardless of which one dialled. `Peers` handles sessions and messages, not pieces. It
 passes swarm messages to the swarm's driver, and drivers ask it to send messages and open lanes. Everything except the
 lanes runs on the event loop.
 """
@@ -51,7 +51,7 @@ from megalfs.engine.protocol.messages import (
     Leave,
     Message,
     OpenData,
-    Peers,
+    PeerExchange,
     Ping,
     Pong,
     Refuse,
@@ -94,7 +94,7 @@ class OverdueError(TemporaryError):
 
 
 class SwarmEnd(Protocol):
-    """What the hub needs of a swarm's driver."""
+    """What `Peers` needs of a swarm's driver."""
 
     @property
     def has_leechers(self) -> bool: ...
@@ -113,7 +113,7 @@ class SwarmEnd(Protocol):
     def offered_bases(self, session: Session, oids: tuple[Oid, ...]) -> None: ...
 
 
-class PeerHubOptions(Struct, frozen=True):
+class PeersOptions(Struct, frozen=True):
     """This node's description for the handshake, and its limits.
 
     Attributes:
@@ -129,18 +129,18 @@ class PeerHubOptions(Struct, frozen=True):
     plain_networks: tuple[str, ...] = ()
 
 
-class PeerHub:
+class Peers:
     """Sessions by peer, drivers by manifest."""
 
     def __init__(
         self,
         key: SigningKey,
-        options: PeerHubOptions,
+        options: PeersOptions,
         *,
         limits: TierLimits,
         find_swarm: Callable[[ManifestId], SwarmEnd | None],
         open_swarm: Callable[[NodeKey, Join], SwarmEnd | None],
-        exchange: Callable[[Session, Peers], None],
+        exchange: Callable[[Session, PeerExchange], None],
         is_open: Callable[[Oid], bool],
         cluster: Cluster,
         is_allowed: Callable[[NodeKey], bool],
@@ -795,7 +795,7 @@ class PeerHub:
                 require_dialer(session)
                 room = LANES_PER_SESSION_MAX - len(session.send_lanes)
                 self._dial_lanes(session, Bulk.FROM_DIALLER, min(count, room))
-            case Peers():
+            case PeerExchange():
                 self._exchange(session, message)
             case HaveBases(manifest=manifest, oids=oids):
                 self._to_swarm(manifest, lambda swarm: swarm.offered_bases, session, oids)

@@ -35,7 +35,7 @@ from megalfs.engine.store.open_blob import OpenBlob
 from megalfs.engine.swarm.bases import SwarmBases
 from megalfs.engine.swarm.core.params import SwarmParams
 from megalfs.engine.swarm.driver import SwarmDriver
-from megalfs.engine.swarm.peers import PeerHub
+from megalfs.engine.swarm.peers import Peers
 from megalfs.engine.swarm.questions import HeldManifest
 from megalfs.errors import MegalfsError, NotFoundError
 
@@ -123,7 +123,7 @@ class Swarms:
         self,
         store: Store,
         settings: Settings,
-        hub: PeerHub,
+        peers: Peers,
         *,
         labels: Labels,
         rng: Random,
@@ -139,7 +139,7 @@ class Swarms:
         self.totals = Totals()
         self._store = store
         self._settings = settings
-        self._hub = hub
+        self._peers = peers
         self._rng = rng
         self.has_news = asyncio.Event()  # wakes the announcer when a swarm is added
         self._active: dict[ManifestId, _Active] = {}
@@ -215,7 +215,7 @@ class Swarms:
             source = self._store.open(join.oid, may_wait=False)
             if join.manifest in known:
                 manifest = self._store.load_manifest(join.manifest, join.oid)
-            elif growing := Growing.named(join.manifest, join.oid, source.size, self._hub.key):
+            elif growing := Growing.named(join.manifest, join.oid, source.size, self._peers.key):
                 manifest = growing
             else:
                 source.close()
@@ -224,7 +224,7 @@ class Swarms:
             log.info("cannot serve %s: %s", join.oid, error)
             return None
         driver = SwarmDriver(
-            self._hub,
+            self._peers,
             manifest,
             have=Bitfield.full(manifest.parts.count),
             source=source,

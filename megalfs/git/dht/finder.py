@@ -257,7 +257,7 @@ class Finder:
             raise failures[0]
 
     async def _ask(self, address: HostPort, service: str, question: AtTarget) -> Visit:
-        key = (await self._node.hub.connect(address.host, address.port)).key
+        key = (await self._node.peers.connect(address.host, address.port)).key
         self._p2p.remember(key, address)
         return Visit(key, address, await self._node.calls.ask(address, service, question, HeldRepos))
 

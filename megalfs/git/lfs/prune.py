@@ -170,7 +170,7 @@ class Prune:
         with suppress(MegalfsError):
             if not await self._is_offered(peer, manifest.oid):
                 return None
-            key = (await self._node.hub.connect(peer.host, peer.port)).key
+            key = (await self._node.peers.connect(peer.host, peer.port)).key
             if key == self._node.key.public:
                 return None
             return key if await asyncio.to_thread(self._are_shown, peer, manifest) else None

@@ -97,7 +97,7 @@ class P2p:
 
     def register(self, service: str, handler: Handler) -> None:
         """Registers the stream handler of a service."""
-        self._node.hub.streams.handlers[service] = partial(_serve, handler)
+        self._node.peers.streams.handlers[service] = partial(_serve, handler)
 
     # --- lifecycle -----------------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class P2p:
         if socks.server():
             return None
         try:
-            return await self._quic.listen(address, self._node.hub.streams)
+            return await self._quic.listen(address, self._node.peers.streams)
         except NotAuthorisedError as error:
             log.warning("%s; going on with TCP", error)
             return None
@@ -149,7 +149,7 @@ class P2p:
         """Ends every stream and accepts no new ones."""
         await self._bootstrap_hosts.close()
         await self.gossip.close()
-        await self._node.hub.streams.close()
+        await self._node.peers.streams.close()
         if self._udp is not None:
             await self._udp.close()
 

@@ -23,7 +23,7 @@ from megalfs.engine.node.node import PeerNode
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.topology import Labels
 from megalfs.engine.protocol.tracker import TrackerAnnouncement
-from megalfs.engine.swarm import peers as hub
+from megalfs.engine.swarm import peers
 from megalfs.engine.swarm.questions import Held, WantedBlob
 from megalfs.errors import MegalfsError
 
@@ -61,7 +61,7 @@ def test_a_man_in_the_middle_reads_nothing(
     stage: Stage, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node allows one key. The machine with that key dials an attacker, which forwards every byte to the node."""
-    monkeypatch.setattr(hub, "machine_proof", lambda *_: os.urandom(32))  # as between two machines
+    monkeypatch.setattr(peers, "machine_proof", lambda *_: os.urandom(32))  # as between two machines
     listed = stage.node("listed")
     closed = Megalfs(
         stage.directory / "closed", environ={"MEGALFS_ALLOW_KEYS": listed.ok("auth", "init").out.strip()}
@@ -106,10 +106,10 @@ def test_a_seeder_is_not_banned_for_an_impostors_errors(stage: Stage, model: Pat
     reach.name(places)
 
     async def instance_of(node: PeerNode) -> bytes:
-        return (await node.hub.connect(places[0].host, places[0].port)).hello.instance
+        return (await node.peers.connect(places[0].host, places[0].port)).hello.instance
 
     async def break_the_protocol(node: PeerNode) -> None:
-        session = await node.hub.connect(places[1].host, places[1].port)
+        session = await node.peers.connect(places[1].host, places[1].port)
         session.control.connection.write(b"\xff" * 9)
         await session.closed.wait()
 

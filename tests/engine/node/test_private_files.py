@@ -17,7 +17,7 @@ from stand_in_hub import StandInHub, example
 from megalfs.engine.chunk.growing import Growing
 from megalfs.engine.node.http.routes import Routes
 from megalfs.engine.node.reload import apply
-from megalfs.engine.protocol.messages import Join, PeerAddress, Peers
+from megalfs.engine.protocol.messages import Join, PeerAddress, PeerExchange
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.publish.publishing import publish_link
@@ -93,14 +93,16 @@ def test_a_copy_stays_private_if_its_source_comes_from_peer_exchange(play, tmp_p
         ann, bob, eve = await start("ann"), await start("bob", discover=True), await start("eve")
         publish_link(ann.store, secret, readers=[bob.key.public])
         offer_growing(eve)
-        received = eve.hub._received
+        received = eve.peers._received
 
         def refer(session, message):
             if isinstance(message, Join):
-                session.send(Peers(message.manifest, (PeerAddress("127.0.0.1", ann.port, b"\xff" * 16),)))
+                session.send(
+                    PeerExchange(message.manifest, (PeerAddress("127.0.0.1", ann.port, b"\xff" * 16),))
+                )
             received(session, message)
 
-        eve.hub._received = refer
+        eve.peers._received = refer
         sources = Sources(peers=(place(eve),))
         await Pull(bob, PullRequest(oid=OID, target=tmp_path / "copy", name="copy", sources=sources)).run()
         reply = await get(bob, f"/v1/file/{OID}")
@@ -125,8 +127,8 @@ def test_an_uninvited_source_joins_only_if_it_admits_our_readers(play, tmp_path,
         pulling = asyncio.create_task(pull.run())
         await until(lambda: bob.swarms.driver(growing.id))
         driver = ann.swarms.open(Join(growing.id, OID, growing.parts.count, True))
-        bob.hub._open_swarm = lambda *_: bob.swarms.driver(growing.id)  # as if Ann were on every list
-        left = driver.join(await ann.hub.connect("127.0.0.1", bob.port))
+        bob.peers._open_swarm = lambda *_: bob.swarms.driver(growing.id)  # as if Ann were on every list
+        left = driver.join(await ann.peers.connect("127.0.0.1", bob.port))
         await until(lambda: left.is_set() or pulling.done())
         assert pull.tally().bytes_fetched == SIZE * joins
         pulling.cancel()
@@ -330,7 +332,7 @@ def test_a_join_that_crosses_a_leave(play, tmp_path, secret):
         )
         task = asyncio.create_task(pull.run())
         await until(lambda: bob.swarms.driver(growing.id))
-        real, joins = ann.hub._received, []
+        real, joins = ann.peers._received, []
 
         def received(session, message):
             if isinstance(message, Join):
@@ -339,9 +341,9 @@ def test_a_join_that_crosses_a_leave(play, tmp_path, secret):
                 joins.append(message)
             real(session, message)
 
-        ann.hub._received = received
+        ann.peers._received = received
         ann.swarms.open(Join(growing.id, OID, growing.parts.count, True)).join(
-            await ann.hub.connect("127.0.0.1", bob.port)
+            await ann.peers.connect("127.0.0.1", bob.port)
         )
         await asyncio.wait([task], timeout=10)
         got = pull.tally().bytes_fetched, pull.snapshot().peer_count

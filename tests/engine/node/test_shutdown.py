@@ -83,8 +83,8 @@ CALLERS: dict[str, Caller] = {
     "node-without-a-message": proven(b""),
     "node-with-half-a-hello": proven(b"\0\0\0\x40\0"),
     "stream": stream,
-    "incoming-session": lambda node, other, _: other.hub.connect("127.0.0.1", node.port),
-    "outgoing-session": lambda node, other, _: node.hub.connect("127.0.0.1", other.port),
+    "incoming-session": lambda node, other, _: other.peers.connect("127.0.0.1", node.port),
+    "outgoing-session": lambda node, other, _: node.peers.connect("127.0.0.1", other.port),
 }
 
 
@@ -123,7 +123,7 @@ def test_a_closed_node_has_no_connections(tmp_path: Path, caller: Caller) -> Non
                 or each.get_extra_info("peername") == ("127.0.0.1", other.port)
             ]
             assert not left, f"after {steps} steps"
-            assert not node.hub.sessions
+            assert not node.peers.sessions
             await asyncio.wait({calling})
         return is_done
 
@@ -145,7 +145,7 @@ def test_a_closed_node_dials_no_peer(tmp_path: Path) -> None:
         node, other = await started(store, KEY), await started(store, OTHER_KEY)
         await node.close()
         with pytest.raises(TemporaryError, match="shutting down"):
-            await node.hub.connect("127.0.0.1", other.port)
+            await node.peers.connect("127.0.0.1", other.port)
         assert not transports()
         await other.close()
 

@@ -225,8 +225,8 @@ def test_settings_change_while_a_node_runs(tmp_path: Path, caplog: pytest.LogCap
         services = [keeper(tmp_path / "cache")]
         async with running(tmp_path / "store") as store, running(tmp_path / "gpu", services=services) as gpu:
             publish(store, tmp_path / "m", b"new", name="m")
-            await store.hub.connect("127.0.0.1", gpu.port)
-            assert gpu.hub.sessions
+            await store.peers.connect("127.0.0.1", gpu.port)
+            assert gpu.peers.sessions
 
             def settings(**changes: object) -> Callable[[], Settings]:
                 return lambda: replace(gpu.settings, **changes)
@@ -242,7 +242,7 @@ def test_settings_change_while_a_node_runs(tmp_path: Path, caplog: pytest.LogCap
             assert "need a restart: rack" in caplog.text
             assert gpu.limits.all_up.rate == 1000
             reload(gpu, settings(allow_keys=frozenset({SigningKey(bytes(32)).public})))
-            assert not gpu.hub.sessions, "a key that is no longer allowed is disconnected"
+            assert not gpu.peers.sessions, "a key that is no longer allowed is disconnected"
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(run())

@@ -202,22 +202,22 @@ def test_a_forged_ticket_uses_up_no_count_and_a_late_one_opens_nothing(tmp_path:
     async def run() -> None:
         here, there = (node_in(tmp_path / str(each), SigningKey(bytes([each]) * 32)) for each in (1, 2))
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
-        session = await here.hub.connect("127.0.0.1", there.port)
-        (other,) = there.hub.sessions.values()
+        session = await here.peers.connect("127.0.0.1", there.port)
+        (other,) = there.peers.sessions.values()
         genuine = Ticket(Bulk.FROM_ANSWERER, Mode.SEALED, session.hello.number, 60).encode(session.root)
 
         def is_taken(octets: bytes) -> bool:
             ours, theirs = pair()
             with closing(ours):
                 before = len(other.send_lanes)
-                there.hub.accept_lane(theirs, octets)
+                there.peers.accept_lane(theirs, octets)
                 return len(other.send_lanes) > before
 
         assert not is_taken(genuine[:-1] + bytes([genuine[-1] ^ 1]))
         assert is_taken(genuine)
         assert not is_taken(genuine)
         other.close("test")
-        there.hub._forget(other)
+        there.peers._forget(other)
         late = Ticket(Bulk.FROM_ANSWERER, Mode.SEALED, session.hello.number, 61).encode(session.root)
         assert not is_taken(late)
         await here.close()

@@ -31,7 +31,7 @@ from megalfs.engine.protocol.messages import (
     OriginReport,
     OriginState,
     PeerAddress,
-    Peers,
+    PeerExchange,
     Ping,
     Pong,
     Refuse,
@@ -81,7 +81,7 @@ not_data: st.SearchStrategy[Message] = st.one_of(
     st.builds(Credit, manifests, st.integers(1, codec.CREDIT_MAX)),
     st.builds(OpenData, st.integers(1, codec.OPEN_DATA_MAX)),
     st.builds(
-        Peers, manifests, st.lists(st.builds(PeerAddress, texts, u16, sixteen), max_size=10).map(tuple)
+        PeerExchange, manifests, st.lists(st.builds(PeerAddress, texts, u16, sixteen), max_size=10).map(tuple)
     ),
     st.builds(HaveBases, manifests, st.lists(oids, max_size=codec.BASES_MAX).map(tuple)),
     st.builds(Ping, u64),
@@ -175,7 +175,7 @@ def test_refused(wire: bytes) -> None:
 
 def test_limits_themselves_pass() -> None:
     runs_max = HaveRuns(MANIFEST, (Run(0, 1),) * codec.HAVE_RUNS_MAX)
-    peers_max = Peers(MANIFEST, (PeerAddress("h", 1, bytes(16)),) * codec.PEERS_MAX)
+    peers_max = PeerExchange(MANIFEST, (PeerAddress("h", 1, bytes(16)),) * codec.PEERS_MAX)
     for message in (runs_max, peers_max, Request(MANIFEST, 2**32 - 2, 1)):
         assert Decoder().feed(encode(message)) == [message]
 
@@ -187,8 +187,8 @@ def test_unknown_types_are_skipped() -> None:
 def test_encoding_an_invalid_message_is_a_local_error() -> None:
     for message in (
         HaveRuns(MANIFEST, (Run(0, 1),) * (codec.HAVE_RUNS_MAX + 1)),
-        Peers(MANIFEST, (PeerAddress("x" * 254, 1, bytes(16)),)),
-        Peers(MANIFEST, (PeerAddress("\n", 1, bytes(16)),)),
+        PeerExchange(MANIFEST, (PeerAddress("x" * 254, 1, bytes(16)),)),
+        PeerExchange(MANIFEST, (PeerAddress("\n", 1, bytes(16)),)),
     ):
         with pytest.raises(LocalProtocolError):
             encode(message)

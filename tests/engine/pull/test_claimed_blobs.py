@@ -99,7 +99,7 @@ def test_a_private_directory_adds_no_readers_to_a_file_from_elsewhere(play, tmp_
         eve.store.forget(oid)
         sources = Sources(peers=(place(eve), place(ann)))
         pulls = PullSet(bob, PullOptions(dest=tmp_path / "copy", sources=sources), tmp_path, uses_lan=False)
-        names = Names(bob.hub, bob.record_questions, sources, chosen=frozenset(), neighbours=no_neighbours)
+        names = Names(bob.peers, bob.record_questions, sources, chosen=frozenset(), neighbours=no_neighbours)
         await pulls.run([str(link)], names)
         assert bob.store.holds(oid)
         assert [bob.readable(key, [oid, own]) for key in (eve.key.public, FRIEND)] == [[own], [oid, own]]
@@ -149,17 +149,17 @@ def test_a_peer_that_poses_as_a_seeder_gets_no_piece(play, tmp_path):
         [manifest] = ann.store.manifests(oid)
         sources = Sources(peers=(place(ann),))
         pull = Pull(bob, PullRequest(oid=oid, target=tmp_path / "copy", name="copy", sources=sources))
-        open_swarm, ann.hub._open_swarm = ann.hub._open_swarm, lambda *_: None
-        eve.hub._received = lambda session, message: heard.append((type(message), session))
+        open_swarm, ann.peers._open_swarm = ann.peers._open_swarm, lambda *_: None
+        eve.peers._received = lambda session, message: heard.append((type(message), session))
         pulling = asyncio.create_task(pull.run())
         await until(lambda: bob.swarms.driver(manifest))
         driver = bob.swarms.driver(manifest)
         assert not driver.admit(eve.key.public, may_read=False, is_complete=True)
-        driver.join(await bob.hub.connect("127.0.0.1", eve.port))
+        driver.join(await bob.peers.connect("127.0.0.1", eve.port))
         await until(lambda: Join in dict(heard))
         (session := dict(heard)[Join]).send(Join(manifest, oid, driver.parts.count, True))
         await until(lambda: driver.session_count)
-        ann.hub._open_swarm = open_swarm
+        ann.peers._open_swarm = open_swarm
         await pulling
         for message in (HaveRuns(manifest, ()), Request(manifest, 0, 1), Credit(manifest, 1)):
             session.send(message)

@@ -32,7 +32,7 @@ from proxy import proxy
 
 import megalfs
 from megalfs.engine.chunk.manifest import Manifest
-from megalfs.engine.swarm import peers as hub
+from megalfs.engine.swarm import peers
 
 
 @dataclass(frozen=True)
@@ -106,9 +106,9 @@ def test_tampered_lanes_cost_time_and_no_peer_is_blamed(
 
     In the third case one end does, and opens a plain lane. That lane is refused, and the next one is sealed.
     """
-    monkeypatch.setattr(hub, "machine_proof", lambda *_: os.urandom(32))
+    monkeypatch.setattr(peers, "machine_proof", lambda *_: os.urandom(32))
     if spoil == "refused":
-        monkeypatch.setattr(hub.PeerHub, "_is_local", lambda *_: True)
+        monkeypatch.setattr(peers.Peers, "_is_local", lambda *_: True)
     leecher = scene.stage.node("leecher")
     with proxy(scene.seeder.address) as between:
         between.spoil_lanes = spoil if spoil != "refused" else ""

@@ -63,14 +63,14 @@ def test_a_peer_is_rejoined_after_many_refused_dials(tmp_path: Path, monkeypatch
 
     async def run() -> Path:
         async with scene(tmp_path) as (_, leecher, pull):
-            refusals, connect = [TemporaryError("refused")] * 2 * DIAL_FAILURES_MAX, leecher.hub.connect
+            refusals, connect = [TemporaryError("refused")] * 2 * DIAL_FAILURES_MAX, leecher.peers.connect
 
             async def refuse_at_first(host: str, port: int) -> Any:
                 if refusals:
                     raise refusals.pop()
                 return await connect(host, port)
 
-            monkeypatch.setattr(leecher.hub, "connect", refuse_at_first)
+            monkeypatch.setattr(leecher.peers, "connect", refuse_at_first)
             return await pull.run()
 
     assert asyncio.run(run()).read_bytes() == CONTENT
@@ -117,7 +117,7 @@ def test_a_peer_that_refuses_every_dial_is_given_up(tmp_path: Path, monkeypatch:
 
     async def run() -> None:
         async with scene(tmp_path, wait_s=0.1) as (_, leecher, pull):
-            monkeypatch.setattr(leecher.hub, "connect", refuse)
+            monkeypatch.setattr(leecher.peers, "connect", refuse)
             await pull.run()
 
     with pytest.raises(TemporaryError, match="the swarm was given up"):
@@ -129,7 +129,7 @@ class Absence:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, leecher: PeerNode) -> None:
         self.is_away = False
-        for owner, name in ((offers, "_ask_held"), (offers, "fetch_manifest"), (leecher.hub, "connect")):
+        for owner, name in ((offers, "_ask_held"), (offers, "fetch_manifest"), (leecher.peers, "connect")):
             monkeypatch.setattr(owner, name, self._unless_away(getattr(owner, name)))
 
     def _unless_away(self, call: Any) -> Any:

@@ -83,7 +83,7 @@ def test_a_tracker_that_closes_an_idle_session_is_called_back_only_once(tmp_path
                     watched.append(dict(own._sessions))
 
             def evict() -> None:  # a round that starts for another reason may hide an eviction
-                for session in list(head.hub.sessions.values()) if own._sessions else ():
+                for session in list(head.peers.sessions.values()) if own._sessions else ():
                     session.close("evicted: it was idle")
 
             own._update = note

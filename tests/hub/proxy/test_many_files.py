@@ -379,7 +379,7 @@ def test_a_bulk_answer_has_found_files_for_their_readers_only(tmp_path, images, 
             hub_node(tmp_path / "stranger") as stranger,
         ):
             await until(lambda: node.announcer.found)
-            await member.hub.connect("127.0.0.1", node.port)
+            await member.peers.connect("127.0.0.1", node.port)
             assert await asyncio.to_thread(ask, member, node) == (intact, (str(node.key.public),))
             assert await asyncio.to_thread(ask, stranger, node) == ([None] * COUNT, ())
             node.give_out(oids)

@@ -14,7 +14,7 @@ from processes import wait_until
 
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.peer.tls import _resolve
-from megalfs.engine.swarm.peers import PeerHub
+from megalfs.engine.swarm.peers import Peers
 
 __all__ = ["lan"]
 
@@ -119,7 +119,7 @@ def test_a_seeder_introduces_its_leechers(machines, fabric, files, is_beside_see
 def test_a_node_names_its_address_only_if_the_observed_one_is_wrong(listen, peer, is_named):
     connection = Mock(remote=(peer, 7427))
     connection.transport.get_extra_info.return_value = "10.0.0.2", 40_000
-    assert bool(PeerHub.unseen_address(Mock(host=listen, port=7427), connection)) is is_named
+    assert bool(Peers.unseen_address(Mock(host=listen, port=7427), connection)) is is_named
 
 
 def test_a_node_beside_its_bootstrap_node_gossips_an_address_of_the_network(machines):

@@ -414,7 +414,7 @@ class Routes:
         entry: dict[str, object] = {
             "host": address.host,
             "port": address.port or node.port,
-            "instance": node.hub.instance.hex(),
+            "instance": node.peers.instance.hex(),
             "complete": any(offer.is_complete for offer in offers),
             "labels": {"host": labels.host, "rack": labels.rack, "zone": labels.zone},
         }

@@ -45,7 +45,7 @@ def state(node: PeerNode, states: Mapping[str, int], *, with_files: bool) -> dic
         "blobs": sum(states.values()),
         "states": states,
         "hashing": None if hashing is None else {"size": hashing.size, "bytes_hashed": hashing.done},
-        "sessions": len(node.hub.sessions),
+        "sessions": len(node.peers.sessions),
         "asked": to_builtins(node.last_answers.all()),
         "troubles": [
             f"{each.text}; {each.hint}" if each.hint else each.text for each in node.troubles.values()
@@ -55,7 +55,7 @@ def state(node: PeerNode, states: Mapping[str, int], *, with_files: bool) -> dic
         "bytes_in_wire": node.swarms.bytes_received() - node.swarms.bytes_saved(),
         "bytes_out": node.swarms.bytes_sent(),
         "bytes_out_wire": node.swarms.bytes_sent_wire(),
-        "dropped": [{"peer": name, "reason": reason} for name, reason in node.hub.dropped],
+        "dropped": [{"peer": name, "reason": reason} for name, reason in node.peers.dropped],
         "swarms": [_swarm(driver, now, with_files=with_files) for driver in node.swarms.drivers()],
     }
 
@@ -122,7 +122,7 @@ def metrics(node: PeerNode, states: Mapping[str, int]) -> str:
             Metric("ready", "gauge", "1 when ready to serve.", (({}, float(node.is_ready)),)),
             Metric("blobs", "gauge", "Blobs by the state of their files; only whole ones are served.",
                    tuple(({"state": state}, count) for state, count in states.items())),
-            Metric("sessions", "gauge", "Connected peers.", (({}, len(node.hub.sessions)),)),
+            Metric("sessions", "gauge", "Connected peers.", (({}, len(node.peers.sessions)),)),
             Metric("swarms", "gauge", "Swarms this node takes part in.",
                    (({"role": "leecher"}, len(leeching)), ({"role": "seeder"}, len(drivers) - len(leeching)))),
             Metric("received_bytes_total", "counter", "Bytes received, without rejected pieces.",
@@ -132,7 +132,7 @@ def metrics(node: PeerNode, states: Mapping[str, int]) -> str:
             Metric("bulk_answers_total", "counter", "Answers that carried many small files.",
                    (({}, totals.bulk_answers),)),
             Metric("pieces_rejected_total", "counter", "Pieces received with wrong bytes.", (({}, rejected),)),
-            Metric("peers_dropped_total", "counter", "Peers banned since start.", (({}, node.hub.ban_count),)),
+            Metric("peers_dropped_total", "counter", "Peers banned since start.", (({}, node.peers.ban_count),)),
             Metric("tracker_requests_total", "counter", "Requests answered as a tracker.",
                    (({}, node.announcer.request_count),)),
             Metric("pull_failures_total", "counter", "Pulls that failed, by the name of their exit code.",

@@ -194,7 +194,7 @@ class Attempt:
         elif not is_trusted:
             self.prover = Prover(manifest, self.source.fileno, self._settled)
         self.driver = SwarmDriver(
-            node.hub,
+            node.peers,
             manifest,
             have=Bitfield(manifest.parts.count),
             source=self.source,
@@ -269,7 +269,7 @@ class Attempt:
         of_chunks = self.manifest.parts.of_chunks
 
         def tell(is_good: bool, run: Run) -> None:
-            self._node.hub.post(self.driver.found if is_good else self.driver.not_found, *run)
+            self._node.peers.post(self.driver.found if is_good else self.driver.not_found, *run)
 
         try:
             for run, is_good in self.partial.recheck(should_stop=self._stop.is_set):
@@ -367,10 +367,10 @@ class Attempt:
             self.driver.answer(session, is_accepted=is_accepted or self.driver.swarm.is_complete)
 
     def _settled(self) -> None:
-        self._node.hub.post(self._changed)
+        self._node.peers.post(self._changed)
 
     def _failed(self, error: MegalfsError) -> None:
-        self._node.hub.post(self._fail, error)
+        self._node.peers.post(self._fail, error)
 
     def _fail(self, error: MegalfsError) -> None:
         self.error = self.error or error
@@ -386,7 +386,7 @@ class Attempt:
                     await asyncio.to_thread(self._node.store.note_manifest, self.manifest)
             pause_s = FLUSH_SHARE * lasts_s
             await asyncio.sleep(min(max(pause_s, self._flush_s_min), FLUSH_INTERVAL_S_MAX))
-            self._node.hub.catch_up()
+            self._node.peers.catch_up()
             try:
                 await to_the_end(asyncio.to_thread(self.partial.flush))
             except BusyError as error:
@@ -416,13 +416,13 @@ class Attempt:
             origins: the request headers for each URL.
             may_meet_more: whether nodes other than the given ones may be pulling the blob.
         """
-        for session in list(self._node.hub.sessions.values()):
+        for session in list(self._node.peers.sessions.values()):
             if session.hello.instance in self._callers and not self._needs_check:
                 self.driver.join(session)
         now = self._loop.time()
         for address in (*peers, *self.exchanged):
             dial = self._dials.setdefault(address, _Dial())
-            if dial.deferred_at is not None and now < dial.deferred_at + self._node.hub.dial_grace_s:
+            if dial.deferred_at is not None and now < dial.deferred_at + self._node.peers.dial_grace_s:
                 continue
             if dial.task is None and now >= dial.not_before:
                 dial.task = asyncio.create_task(self._join(address, dial))
@@ -476,7 +476,7 @@ class Attempt:
         for peer in peers:
             address = HostPort(peer.host, peer.port)
             if address not in self._dials and len(self.exchanged) < EXCHANGED_MAX:
-                is_ours = self._node.hub.instance < peer.instance
+                is_ours = self._node.peers.instance < peer.instance
                 self._dials[address] = _Dial(deferred_at=None if is_ours else now)
                 self.exchanged.append(address)
         self._changed()
@@ -504,7 +504,7 @@ class Attempt:
         """Dials a peer, joins its session, and waits until the peer leaves. Then sets the delay for the next dial."""
         progress_at, joined_at = self._progress_at, None
         try:
-            session = await self._node.hub.connect(address.host, address.port)
+            session = await self._node.peers.connect(address.host, address.port)
             joined_at = self._loop.time()
             if await self._accepts(session):
                 await self.driver.join(session).wait()

@@ -74,7 +74,7 @@ class BlobSources:
         self.offers.add(named.peers)
         if opens_sessions:
             # A peer that only a repository names is untrusted, and must make an offer first.
-            self._node.hub.expect([peer for peer in named.peers if str(peer) not in named.strangers])
+            self._node.peers.expect([peer for peer in named.peers if str(peer) not in named.strangers])
         if self._request.uses_lan:
             self._node.neighbours.listen(self.offers.add)
         for tracker in named.trackers:
@@ -111,12 +111,12 @@ class BlobSources:
             return left_s
         peers = [peer for peer, answer in self.offers.answers().items() if answer is PeerAnswer.ASKING]
         places = [*map(place_of, self.unasked_trackers), *peers]
-        return next(filter(None, map(self._node.hub.patience_s, places)), 0.0)
+        return next(filter(None, map(self._node.peers.patience_s, places)), 0.0)
 
     def may_meet_more(self, declined: Set[HostPort]) -> bool:
         """Whether there is a tracker, or a peer that has not declined the swarm. Overdue ones do not count."""
         places = [*map(place_of, self._request.sources.trackers), *(self.offers.answers().keys() - declined)]
-        return any(map(self._node.hub.patience_s, places))
+        return any(map(self._node.peers.patience_s, places))
 
     @property
     def may_have_blob(self) -> bool:

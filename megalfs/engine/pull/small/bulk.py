@@ -240,7 +240,7 @@ class BulkPull:
         """Opens a session if there is none. Only that proves our cluster's secret to the peer."""
         if not self.node.cluster.is_alone:
             with suppress(MegalfsError, RuntimeError, CancelledError):  # the node may be closing
-                wait_for_loop(self._loop, self.node.hub.connect(peer.host, peer.port), is_in_no_pool=True)
+                wait_for_loop(self._loop, self.node.peers.connect(peer.host, peer.port), is_in_no_pool=True)
 
     def _leave(self, peer: HostPort) -> None:
         """Stops sending requests to a peer, on all its connections."""

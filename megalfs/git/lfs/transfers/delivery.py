@@ -81,13 +81,13 @@ class Delivery:
         parts = urlsplit(upload.put.href)
         if parts.scheme != "http" or parts.hostname is None:
             raise RemoteProtocolError("the peer protocol runs on plain TCP")
-        store, hub = self._node.store, self._node.hub
+        store, peers = self._node.store, self._node.peers
         manifest_id = store.manifests(oid)[0]
         # This session stays open during the pull, since the remote node has no address to dial.
-        await hub.connect(parts.hostname, parts.port or DEFAULT_HTTP_PORT)
+        await peers.connect(parts.hostname, parts.port or DEFAULT_HTTP_PORT)
         headers = {
             **upload.put.headers,
-            CALLER_HEADER: hub.instance.hex(),
+            CALLER_HEADER: peers.instance.hex(),
             SIGNATURES_HEADER: ", ".join(self._node.swarms.signatures(manifest_id, oid)),
         }
         body = await asyncio.to_thread(store.encoded_manifest, manifest_id, oid)

@@ -24,7 +24,7 @@ async def is_at_peer(node: PeerNode, named: Sources, oid: Oid) -> bool:
 
     async def has_all(peer: HostPort) -> bool:
         with suppress(MegalfsError):
-            offers = await node.hub.unless_overdue(peer, ask_offers(node.calls, peer, oid))
+            offers = await node.peers.unless_overdue(peer, ask_offers(node.calls, peer, oid))
             return any(offer.is_complete for offer in offers)
         return False
 

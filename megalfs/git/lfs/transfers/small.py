@@ -257,7 +257,7 @@ class SmallObjects:
         """Connects to a tracker while git lists the commit. `_pull` reports a failure."""
         with suppress(MegalfsError):
             place = place_of(tracker)
-            await self._node.hub.connect(place.host, place.port)
+            await self._node.peers.connect(place.host, place.port)
 
     async def _pull(
         self,
@@ -275,7 +275,7 @@ class SmallObjects:
                 remotes.sources.trackers, group, is_optional=has_origin
             )
             peers = list(dict.fromkeys((*run.peers, *remotes.sources.peers, *listed)))
-            run.peers = await self._node.hub.without_overdue(peers) if has_origin else peers
+            run.peers = await self._node.peers.without_overdue(peers) if has_origin else peers
             run.peers_until = now + PEERS_S
         if not group or not run.peers:
             return

@@ -31,7 +31,7 @@ from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.publish.ingest import publish
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
-from megalfs.engine.swarm import peers as hub
+from megalfs.engine.swarm import peers
 from megalfs.errors import MegalfsError, TemporaryError
 
 NEWCOMERS = 24
@@ -56,7 +56,7 @@ def test_a_silent_expected_peer_does_not_delay_shutdown(
             mute.setblocking(False)
             place = HostPort("127.0.0.1", mute.getsockname()[1])
             reach.name([place])  # as if the user had typed it
-            node.hub.expect([place])
+            node.peers.expect([place])
             caller, _ = await loop.sock_accept(mute)
             with caller:
                 assert (await loop.sock_recv(caller, 4096))[0] == 0x16  # a TLS handshake record
@@ -71,15 +71,15 @@ def test_a_peer_with_two_addresses_is_dialled_once_at_each(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pull asks both addresses for each of its files."""
-    dialling = Mock(wraps=hub.connect)
-    monkeypatch.setattr(hub, "connect", dialling)
+    dialling = Mock(wraps=peers.connect)
+    monkeypatch.setattr(peers, "connect", dialling)
 
     async def run() -> None:
         here, there = node_in(tmp_path / "here"), node_in(tmp_path / "there")
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
         hosts = ["127.0.0.1", "localhost"]
         reach.name([HostPort(host, there.port) for host in hosts])
-        assert len({await here.hub.connect(host, there.port) for host in hosts * 3}) == 1
+        assert len({await here.peers.connect(host, there.port) for host in hosts * 3}) == 1
         await here.close()
         await there.close()
 
@@ -96,14 +96,14 @@ def test_a_silent_peer_is_redialled_but_not_waited_for(tmp_path: Path) -> None:
             place = HostPort("127.0.0.1", mute.getsockname()[1])
             reach.name([place])
             with pytest.raises(TemporaryError):
-                await here.hub.connect(place.host, place.port)
+                await here.peers.connect(place.host, place.port)
             with pytest.raises(TemporaryError):
-                await here.hub.connect(place.host, place.port)
-            assert here.hub._dialling, "the second dial goes on"
+                await here.peers.connect(place.host, place.port)
+            assert here.peers._dialling, "the second dial goes on"
         await there.start(place, http=http_server)
         while True:
             with contextlib.suppress(TemporaryError):
-                assert not (await here.hub.connect(place.host, place.port)).is_closed
+                assert not (await here.peers.connect(place.host, place.port)).is_closed
                 break
         await here.close()
         await there.close()
@@ -115,13 +115,13 @@ def test_an_expected_session_has_a_lane_and_is_the_one_that_connect_gives(tmp_pa
     async def run() -> None:
         here, there = node_in(tmp_path / "here"), node_in(tmp_path / "there")
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
-        here.hub.expect([HostPort("127.0.0.1", there.port)])
+        here.peers.expect([HostPort("127.0.0.1", there.port)])
         await asyncio.to_thread(
-            wait_until, lambda: any(each.send_lanes for each in list(there.hub.sessions.values())), "a lane"
+            wait_until, lambda: any(each.send_lanes for each in list(there.peers.sessions.values())), "a lane"
         )
-        (opened,) = here.hub.sessions.values()
-        assert await here.hub.connect("127.0.0.1", there.port) is opened
-        here.hub.want_lanes(opened, 1)
+        (opened,) = here.peers.sessions.values()
+        assert await here.peers.connect("127.0.0.1", there.port) is opened
+        here.peers.want_lanes(opened, 1)
         assert opened.lanes_wanted == 1
         await here.close()
         await there.close()
@@ -135,14 +135,14 @@ def test_a_peer_that_dials_twice_chooses_which_session_stays(tmp_path: Path) -> 
     async def run() -> None:
         here, there = node_in(tmp_path / "here", SigningKey(b"h" * 32)), node_in(tmp_path / "there")
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
-        first = await here.hub.connect("127.0.0.1", there.port)
-        del here.hub.sessions[first.id]
-        again = await here.hub.connect("127.0.0.1", there.port)
+        first = await here.peers.connect("127.0.0.1", there.port)
+        del here.peers.sessions[first.id]
+        again = await here.peers.connect("127.0.0.1", there.port)
         assert again is not first
         await here.announcer.ask(f"http://127.0.0.1:{there.port}", Oid(bytes(32)))
         assert not again.is_closed
-        assert await here.hub.connect("localhost", there.port) is again, "one session is enough"
-        first.close("the test is over")  # the hub no longer lists it, and would wait for its reader
+        assert await here.peers.connect("localhost", there.port) is again, "one session is enough"
+        first.close("the test is over")  # `Peers` no longer lists it, and would wait for its reader
         await here.close()
         await there.close()
 
@@ -155,19 +155,19 @@ def test_a_peer_is_identified_by_its_tls_key_not_its_claimed_instance(tmp_path: 
     async def run() -> None:
         there, closed = node_in(tmp_path / "there"), node_in(tmp_path / "closed")
         honest, evil = (node_in(tmp_path / name, SigningKey(name.encode() * 8)) for name in ("nice", "evil"))
-        evil.hub.instance = honest.hub.instance
-        closed.hub._is_allowed = lambda key: key == honest.key.public
+        evil.peers.instance = honest.peers.instance
+        closed.peers._is_allowed = lambda key: key == honest.key.public
         for node in (there, closed):
             await node.start(HostPort("127.0.0.1", 0), http=http_server)
-        await evil.hub.connect("127.0.0.1", there.port)
-        (session,) = there.hub.sessions.values()
+        await evil.peers.connect("127.0.0.1", there.port)
+        (session,) = there.peers.sessions.values()
         assert session.key == evil.key.public
-        there.hub.ban(session, "lied")
-        await asyncio.to_thread(wait_until, lambda: not evil.hub.sessions, "the attacker is disconnected")
+        there.peers.ban(session, "lied")
+        await asyncio.to_thread(wait_until, lambda: not evil.peers.sessions, "the attacker is disconnected")
         for node in (there, closed):
             with pytest.raises(MegalfsError):
-                await evil.hub.connect("127.0.0.1", node.port)
-            await honest.hub.connect("127.0.0.1", node.port)
+                await evil.peers.connect("127.0.0.1", node.port)
+            await honest.peers.connect("127.0.0.1", node.port)
         for node in (there, closed, honest, evil):
             await node.close()
 
@@ -182,12 +182,12 @@ def test_a_named_address_is_dialled_even_if_a_peer_claims_it(tmp_path: Path) -> 
         evil = node_in(tmp_path / "evil", SigningKey(b"e" * 32))
         for node in (here, there):
             await node.start(HostPort("127.0.0.1", 0), http=http_server)
-        evil.hub.port = there.port
-        await evil.hub.connect("127.0.0.1", here.port)
+        evil.peers.port = there.port
+        await evil.peers.connect("127.0.0.1", here.port)
         reach.name([HostPort("127.0.0.1", there.port)])
-        found = await here.hub.connect("127.0.0.1", there.port)
+        found = await here.peers.connect("127.0.0.1", there.port)
         assert found.key == there.key.public
-        assert await here.hub.connect("127.0.0.1", there.port) is found
+        assert await here.peers.connect("127.0.0.1", there.port) is found
         for node in (here, there, evil):
             await node.close()
 
@@ -201,15 +201,15 @@ def test_sessions_of_the_busiest_address_are_evicted_for_others(
 
     async def run() -> None:
         there = node_in(tmp_path / "there")
-        there.hub._options = replace(there.hub._options, sessions_max=4)
+        there.peers._options = replace(there.peers._options, sessions_max=4)
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
         for node in crowd:
             with contextlib.suppress(TemporaryError):  # the last ones
-                await node.hub.connect("127.0.0.1", there.port)
-        assert len(there.hub.sessions) == 4
-        await honest.hub.connect("127.0.0.1", there.port)
-        assert len(there.hub.sessions) == 4
-        assert honest.key.public in {session.key for session in there.hub.sessions.values()}
+                await node.peers.connect("127.0.0.1", there.port)
+        assert len(there.peers.sessions) == 4
+        await honest.peers.connect("127.0.0.1", there.port)
+        assert len(there.peers.sessions) == 4
+        assert honest.key.public in {session.key for session in there.peers.sessions.values()}
         for node in (there, honest, *crowd):
             await node.close()
 
@@ -243,7 +243,7 @@ def test_idle_streams_from_one_network_do_not_block_others(
             await asked.accept()
             await asked.receive()
 
-        there.hub.streams.handlers["x"] = answer
+        there.peers.streams.handlers["x"] = answer
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
         place = HostPort("127.0.0.1", there.port)
         for key in crowd:
@@ -267,19 +267,19 @@ def test_a_node_whose_dials_are_slow_lets_others_dial_for_longer(
     async def run() -> None:
         here, there = node_in(tmp_path / "here"), node_in(tmp_path / "there")
         loop = asyncio.get_running_loop()
-        clock, accept, late_s = loop.time, there.hub.accept, 0.0
+        clock, accept, late_s = loop.time, there.peers.accept, 0.0
 
         def accept_late(*arguments: Any) -> None:
             nonlocal late_s
             late_s = 2.0
             accept(*arguments)
 
-        assert here.hub.dial_grace_s == 1.0
+        assert here.peers.dial_grace_s == 1.0
         monkeypatch.setattr(there.door, "_node", accept_late)
         monkeypatch.setattr(loop, "time", lambda: clock() + late_s)
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
-        await here.hub.connect("127.0.0.1", there.port)
-        assert here.hub.dial_grace_s >= 8.0
+        await here.peers.connect("127.0.0.1", there.port)
+        assert here.peers.dial_grace_s >= 8.0
         await here.close()
         await there.close()
 
@@ -299,7 +299,7 @@ def test_nodes_that_join_together_all_learn_of_each_other(tmp_path: Path) -> Non
             heard.append(ports := set())
             node.peer_listeners[published.manifest_id] = partial(note_ports, ports)
             await node.start(HostPort("127.0.0.1", 0), http=http_server)
-        sessions = await asyncio.gather(*(node.hub.connect("127.0.0.1", first.port) for node in others))
+        sessions = await asyncio.gather(*(node.peers.connect("127.0.0.1", first.port) for node in others))
         for session in sessions:
             session.send(Join(published.manifest_id, published.oid, 1, is_seeder=True))
         all_ports = {node.port for node in others}
@@ -327,13 +327,13 @@ def test_a_new_relayed_address_is_passed_on_to_other_peers(tmp_path: Path) -> No
         assert published.manifest_id is not None
         other.peer_listeners[published.manifest_id] = heard.extend
         for node in (home, other):
-            session = await node.hub.connect("127.0.0.1", first.port)
+            session = await node.peers.connect("127.0.0.1", first.port)
             session.send(Join(published.manifest_id, published.oid, 1, is_seeder=True))
         await asyncio.to_thread(wait_until, lambda: home.swarms.drivers() and heard, "both take part")
         home.reached._relays = {relay: first.key.public}
         home.reached._changed()
         place = at_relay(relay, home.key.public)
-        told = PeerAddress(place.host, place.port, home.hub.instance)
+        told = PeerAddress(place.host, place.port, home.peers.instance)
         await asyncio.to_thread(wait_until, lambda: told in heard, "the address by way of the relay")
         for node in nodes:
             await node.close()
