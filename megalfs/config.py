@@ -49,6 +49,11 @@ _BYTES = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,6})?) ?([A-Za-z]{0,3})(?:/s)?\Z")
 _SECONDS = {"ms": 0.001, "": 1.0, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?) ?([a-z]{0,3})\Z")
 _WORD = re.compile(r"[A-Za-z0-9._-]{0,63}\Z")
+# Variables that are not settings: ours, those of hooks and jobs, and those that Kubernetes sets for a service.
+_OTHER_VARIABLE = re.compile(
+    r"ROOT|PURE|LISTS_PRUNED|NAME|PATH|OLD|MODELS?|JOBS|JOB_TIME|JOB_WAIT"
+    r"|\w*SERVICE_(?:HOST|PORT\w*)|\w*PORT_\d+_(?:TCP|UDP)\w*"
+)
 _TRUE, _FALSE = frozenset({"1", "true", "yes", "on"}), frozenset({"0", "false", "no", "off"})
 
 
@@ -834,12 +839,9 @@ def _read_file(path: Path, warn: Callable[[str], None]) -> dict[str, object]:
         raise ConfigError(f"{path}: cannot be read: it is not UTF-8", hint="save it as UTF-8") from error
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error}") from error
-    import tomllib
+    from megalfs.engine.formats.toml import parse_toml
 
-    try:
-        document = tomllib.loads(content)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: {error}") from error
+    document = parse_toml(content, name=str(path))
     for name in [name for name in document if name not in KEYS]:
         warn(_unknown_key_warning(path, name, document.pop(name)))
     return {name: _read_value(f"{path}: {name}", value, KEYS[name]) for name, value in document.items()}
@@ -855,6 +857,21 @@ def _unknown_key_warning(path: Path, name: str, value: object) -> str:
     if isinstance(value, dict) or difflib.get_close_matches(name.lower(), KEYS, 1, cutoff=0.8):
         raise ConfigError(f"{path}: unknown key {name!r}", hint=hint)
     return f"{path}: unknown key {name!r} is ignored; {hint}"
+
+
+def unknown_variable_warnings(environ: Mapping[str, str]) -> list[str]:
+    """A warning for each `MEGALFS_*` variable that has no effect. A mistyped `allow_keys` leaves a node open."""
+    import difflib
+
+    warned = []
+    for name, value in environ.items():
+        prefix, _, rest = name.upper().partition("_")
+        is_known = name.isupper() and (rest.lower() in KEYS or _OTHER_VARIABLE.fullmatch(rest))
+        if prefix == "MEGALFS" and not is_known and not value.startswith("tcp://"):  # also of Kubernetes
+            close = difflib.get_close_matches(rest.lower(), [*KEYS, "root"], 1)
+            meant = f"; did you mean MEGALFS_{close[0].upper()}?" if close else ""
+            warned.append(f"{name} is not a setting, and has no effect{meant}")
+    return warned
 
 
 def _read_value(where: str, value: object, key: Key) -> object:

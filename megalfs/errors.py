@@ -2,7 +2,7 @@
 
 An error's text is one line that says what failed, where, and what to do. `cli/ui.py` prints it and nothing else.
 Missing data and corrupt data have different classes because the reactions differ: ask the next source, or ban the
-source that sent wrong bytes.
+source that sent wrong bytes. The text and the hint never contain the secrets of a URL (`redact.py`).
 """
 
 
@@ -20,7 +20,7 @@ class MegalfsError(Exception):
     is_retryable = False
 
     def __init__(self, message: str, *, hint: str | None = None) -> None:
-        super().__init__(message)
+        super().__init__(_shown(message))
         self._hint: str | None = None
         self.hint = hint
         self.rejected: dict[str, int] = {}
@@ -35,7 +35,7 @@ class MegalfsError(Exception):
     @hint.setter
     def hint(self, hint: str | None) -> None:
         others = [note for note in getattr(self, "__notes__", ()) if note != f"hint: {self._hint}"]
-        self._hint = hint
+        self._hint = hint = hint and _shown(hint)
         self.__notes__ = [f"hint: {hint}", *others] if hint else others
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -45,6 +45,12 @@ class MegalfsError(Exception):
     def line(self) -> str:
         """The text and the hint, for places that show one line: a log, a page, another program."""
         return f"{self}; {self.hint}" if self.hint else str(self)
+
+
+def _shown(text: str) -> str:
+    from megalfs.redact import without_secrets  # `import megalfs` loads no other module
+
+    return without_secrets(text)
 
 
 def _unpickled(cls: type[MegalfsError], args: tuple[object, ...], state: dict[str, object]) -> MegalfsError:

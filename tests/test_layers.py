@@ -24,7 +24,7 @@ ENGINE = [
         *("swarm", "node", "pull", "api"),
     )
 ]
-BASICS = {"errors", "version", "config", "buffers"}
+BASICS = {"errors", "version", "config", "buffers", "redact"}
 # For each layer, the other layers that it may import. Unlisted modules may import nothing from megalfs.
 ALLOWED = {
     **{layer: {*ENGINE[:place], *BASICS} for place, layer in enumerate(ENGINE)},
@@ -37,6 +37,7 @@ ALLOWED = {
     "library": {"hub", "git", "keep", *ENGINE, *BASICS},
     "models": {"library", "hub", *ENGINE, *BASICS},
     "config": {*ENGINE[:3], "errors"},
+    "errors": {"redact"},
     "__main__": {"cli"},
     "__init__": {"library", "models", "errors", "version"},
 }
@@ -96,6 +97,7 @@ IMPURE = {
 }  # fmt: skip
 # What the pure layers may use from outside the standard library.
 PURE_LIBRARIES = {"numpy", "btclib_libsecp256k1", "cryptography", "msgspec", "_typeshed"}
+PURE_BASICS = {"errors", "redact", "version"}
 PURE = {"core", "formats", "protocol", "chunk"}
 
 
@@ -220,7 +222,7 @@ def test_core_is_pure(modules: list[Module]) -> None:
             where = f"{path.relative_to(REPOSITORY)}:{line} imports {name}"
             top = name.split(".")[0]
             assert not {name, top} & IMPURE, where
-            assert top != "megalfs" or is_pure(name) or name.split(".")[1] in {"errors", "version"}, where
+            assert top != "megalfs" or is_pure(name) or name.split(".")[1] in PURE_BASICS, where
             assert top in {"megalfs", "megalfs_ext"} | PURE_LIBRARIES | sys.stdlib_module_names, where
             assert top != "random" or is_only_random_class(nodes), where
         for node in nodes:

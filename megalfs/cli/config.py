@@ -10,8 +10,7 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
 
-# Environment variables that are not settings.
-OTHERS = frozenset({"MEGALFS_ROOT", "MEGALFS_PURE"})
+_RPC_KEYS = frozenset({"ethereum", "ipfs", "bitcoin"})  # providers put API keys of any form into these URLs
 
 
 def add_commands(commands: Commands) -> None:
@@ -29,12 +28,18 @@ def add_commands(commands: Commands) -> None:
 def _show(context: Context) -> int:
     import json
 
-    from megalfs.config import KEYS, Settings, written
+    from msgspec.structs import asdict, replace
+
+    from megalfs.config import KEYS, Settings, unknown_variable_warnings, written
 
     if context.args.defaults:
         settings, sources = Settings(), None
     else:
         settings, sources = context.settings_with_sources()
+        for name, given in asdict(settings).items():
+            if (shown := _shown(name, given)) != given:
+                settings = replace(settings, **{name: shown})
+                context.ui.note(f"{name} is shown without the parts that may be secret")
     if context.ui.is_json:
         for name, key in KEYS.items():
             source = "default" if sources is None else sources[name]
@@ -45,11 +50,17 @@ def _show(context: Context) -> int:
         return 0
     for line in written(settings, sources).splitlines():
         context.ui.result(line)
-    for name in context.environ:
-        if (
-            name.startswith("MEGALFS_")
-            and name not in OTHERS
-            and name.removeprefix("MEGALFS_").lower() not in KEYS
-        ):
-            context.ui.warn(f"{name} is not a setting, and has no effect")
+    for line in unknown_variable_warnings(context.environ):
+        context.ui.warn(line)
     return 0
+
+
+def _shown(name: str, value: object) -> object:
+    """The value of a setting without its secrets."""
+    from megalfs.redact import shown_url, without_secrets
+
+    if isinstance(value, tuple):
+        return tuple(_shown(name, each) for each in value)
+    if not isinstance(value, str):
+        return value
+    return shown_url(value, is_strict=True) if name in _RPC_KEYS else without_secrets(value)

@@ -245,6 +245,7 @@ def _node(context: Context) -> int:
     """Serves like `node start`. It runs unattended, so it moves on from a busy port instead of failing."""
     settings = context.settings()
     from megalfs.cli.running import run_until_signal
+    from megalfs.config import unknown_variable_warnings
     from megalfs.engine.api import PULL_PORTS, run_node
     from megalfs.engine.formats.hostport import HostPort
     from megalfs.git.lfs.idle import ends_alone
@@ -253,6 +254,8 @@ def _node(context: Context) -> int:
     # By default a node that pulls also shares, on all interfaces.
     host = settings.listen.host if settings.listen else "0.0.0.0" if settings.share else "127.0.0.1"  # noqa: S104
     port = settings.listen.port if settings.listen else 0
+    for line in unknown_variable_warnings(context.environ):
+        context.ui.warn(line)
     with context.store(create=True) as store:
 
         async def work(stop: asyncio.Event) -> None:

@@ -11,7 +11,7 @@ from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.config import config_files
+from megalfs.config import config_files, unknown_variable_warnings
 from megalfs.engine.disk.files import Json, read_json, write_json
 from megalfs.engine.node.reload import reload
 from megalfs.errors import ConfigError, MegalfsError
@@ -36,7 +36,12 @@ def allow_many_files() -> None:
 
 
 def check_settings_files(context: Context, root: Root) -> None:
-    """Raises ConfigError if the file that last set a guarded setting is missing, and nothing else sets it."""
+    """Raises ConfigError if the file that last set a guarded setting is missing, and nothing else sets it.
+
+    Warns of mistyped variables.
+    """
+    for line in unknown_variable_warnings(context.environ):
+        context.ui.warn(line)
     sources, last = context.settings_with_sources()[1], read_json(root.host / _SOURCES) or {}
     for name, path in product(GUARDED, config_files(context.environ)):
         if sources[name] == "default" and last.get(name) == str(path) and not path.exists():

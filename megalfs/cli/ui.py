@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TextIO
 
 from megalfs.errors import MegalfsError
+from megalfs.redact import without_secrets
 
 if TYPE_CHECKING:
     from megalfs.cli.log import Facts, Lines
@@ -117,11 +118,11 @@ class Ui:
     def detail(self, line: str) -> None:
         """Prints a message only with `--verbose`."""
         if self.is_verbose:
-            self._message(line)
+            self._message(without_secrets(line))
 
     def warn(self, line: str) -> None:
         """Prints a warning on stderr, even with `--quiet`."""
-        self._message(line, "warning")
+        self._message(without_secrets(line), "warning")
 
     def event(self, event: str, text: str, facts: Facts, *, is_warning: bool = False) -> None:
         """Reports a server event. A log gets `facts`; without a log, `text` is printed if it is not empty.
@@ -129,10 +130,11 @@ class Ui:
         With `--quiet`, only warnings are reported, and only to a log.
         """
         if self.lines is not None and (is_warning or not self.is_quiet):
+            facts = {name: without_secrets(v) if isinstance(v, str) else v for name, v in facts.items()}
             with suppress(OSError):
                 self._write(self.err, self.lines.line("warning" if is_warning else "info", event, facts))
         elif text:
-            self.note(text)
+            self.note(without_secrets(text))
 
     def error(self, error: MegalfsError) -> None:
         """Prints an error, and its hint on a second line. With `--json` it also prints a JSON object."""
@@ -154,7 +156,7 @@ class Ui:
 
     def unexpected(self, error: BaseException) -> None:
         """Reports a bug in one line."""
-        self._message(f"unexpected {type(error).__name__}: {error}", "error")
+        self._message(without_secrets(f"unexpected {type(error).__name__}: {error}"), "error")
         if not self.is_debug:
             self._message("hint: --debug shows where")
         self._trace(error)
@@ -165,7 +167,9 @@ class Ui:
             import traceback
 
             with suppress(OSError):
-                self._write(self.err, "".join(traceback.format_exception(error)).rstrip("\n"))
+                self._write(
+                    self.err, without_secrets("".join(traceback.format_exception(error))).rstrip("\n")
+                )
 
     def _message(self, line: str, level: str = "info") -> None:
         line = plain(line)

@@ -45,8 +45,7 @@ class Tree(Struct, frozen=True):
     entries: tuple[TreeEntry, ...]
 
     def __post_init__(self) -> None:
-        if len(self.entries) > TREE_ENTRIES_MAX:
-            raise IntegrityError(f"a tree of {len(self.entries)} files; the limit is {TREE_ENTRIES_MAX}")
+        _check_count(len(self.entries))
         for entry in self.entries:
             fault = path_fault(entry.path) or (
                 None if 0 <= entry.size <= SIZE_MAX else "its size is out of range"
@@ -97,19 +96,24 @@ class Tree(Struct, frozen=True):
             raise IntegrityError(f"not a tree: {encoded[:32]!r}")
         if first_line[0] != _FIRST_LINE:
             raise PolicyError(f"unknown tree version: {encoded[:32]!r}", hint="upgrade megalfs")
+        _check_count(encoded.count(b"\n") - 1)  # before the lines take memory
+        _, *lines = encoded.split(b"\n")
+        if lines.pop():
+            raise IntegrityError("a tree that does not end with a newline")
         try:
-            text = encoded[len(_FIRST_LINE) :].decode("utf-8")
+            return cls(tuple(_entry(line.decode("utf-8")) for line in lines))
         except UnicodeDecodeError as e:
             raise IntegrityError("a tree that is not UTF-8") from e
-        lines = text.split("\n")
-        if lines.pop() or len(lines) > TREE_ENTRIES_MAX:
-            raise IntegrityError("a tree that does not end with a newline, or has too many files")
-        return cls(tuple(_entry(line) for line in lines))
 
 
 def listed_files(encoded: bytes) -> list[tuple[bytes, bytes, bytes]]:
     """The oid, size and path of each file as written; empty for other blobs. For display: paths are unchecked."""
     return _FIELDS.findall(encoded) if encoded.startswith(_FIRST_LINE) else []
+
+
+def _check_count(count: int) -> None:
+    if count > TREE_ENTRIES_MAX:
+        raise IntegrityError(f"a tree of {count} files; the limit is {TREE_ENTRIES_MAX}")
 
 
 def _entry(line: str) -> TreeEntry:

@@ -245,5 +245,5 @@ async def _say_here(remote: PeerStream) -> None:
 def _seen(frame: bytes) -> ObservedAddress:
     try:
         return msgspec.msgpack.decode(frame, type=ObservedAddress)
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise RemoteProtocolError("the relay did not report our address") from error

@@ -27,6 +27,7 @@ from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.pathrules import name_fault
 from megalfs.engine.protocol.sources import Sources
 from megalfs.errors import UsageError
+from megalfs.redact import shown_url
 
 LINK_SCHEME: Final = "megalfs:"
 S3_SCHEME: Final = "s3://"
@@ -117,7 +118,7 @@ def parse_http_url(text: str) -> str:
         UsageError: another scheme, userinfo, no host, a bad port, a fragment, a space, control or non-ASCII
             character, a backslash, or more than 2048 characters.
     """
-    fault = f"not a usable http(s) URL: {_without_secrets(text)[:200]!r}"
+    fault = f"not a usable http(s) URL: {shown_url(text, is_strict=True)[:200]!r}"
     if len(text) > URL_CHARS_MAX or not all("!" <= char <= "~" and char not in '\\"<>^`|' for char in text):
         raise UsageError(fault)
     try:
@@ -135,20 +136,12 @@ def parse_http_url(text: str) -> str:
     return text
 
 
-def _without_secrets(url: str) -> str:
-    """A malformed URL for a message. It lacks the login, and long words that may be API keys."""
-    start, at, rest = url.rpartition("@")
-    scheme, mark, _ = start.partition("://")
-    shown = f"{scheme + mark if mark else ''}...@{rest}" if at else rest
-    return re.sub(r"(?<=[^/][/=])[\w-]{20,}", "...", shown)
-
-
 def parse_s3_url(text: str) -> str:
     """Checks `s3://BUCKET/PREFIX` and returns it without a slash at its end; raises UsageError."""
     parts = urlsplit(text)
     is_plain = all("!" <= char <= "~" and char not in '\\"<>^`|?#%@' for char in text)
     if parts.scheme != "s3" or not parts.hostname or parts.netloc != parts.hostname or not is_plain:
-        raise UsageError(f"not s3://BUCKET/PREFIX: {text[:200]!r}")
+        raise UsageError(f"not s3://BUCKET/PREFIX: {shown_url(text, is_strict=True)[:200]!r}")
     return text.rstrip("/")
 
 

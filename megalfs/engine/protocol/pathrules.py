@@ -15,6 +15,7 @@ from itertools import pairwise
 
 NAME_BYTES_MAX = 255  # ext4, XFS, APFS, Lustre
 PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
+DEPTH_MAX = 256  # directories; Python creates, walks and removes them by recursion
 
 # Most paths look like this, and no rule refuses one that does.
 _ORDINARY = re.compile(r"(?:[\w-][\w .,=+@()-]{0,254}/)*[\w-][\w .,=+@()-]{0,254}\Z", re.ASCII)
@@ -57,6 +58,8 @@ def path_fault(path: str) -> str | None:
     """Why a relative path is refused."""
     if len(path) > PATH_BYTES_MAX or len(path.encode("utf-8", "replace")) > PATH_BYTES_MAX:
         return f"it is longer than {PATH_BYTES_MAX} bytes"
+    if path.count("/") > DEPTH_MAX:
+        return f"it is more than {DEPTH_MAX} directories deep"
     if _ORDINARY.match(path):
         return None
     if path.startswith("/"):

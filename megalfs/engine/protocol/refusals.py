@@ -11,6 +11,7 @@ from megalfs.errors import (
     TemporaryError,
     UsageError,
 )
+from megalfs.redact import without_paths
 
 REASON_BYTES_MAX = 250
 # The index is the number on the wire. An unknown number is read as the first kind.
@@ -25,9 +26,9 @@ _KINDS: tuple[type[MegalfsError], ...] = (
 
 
 def refusal_of(error: MegalfsError) -> tuple[int, str]:
-    """Returns the kind and text of an error, to send to the peer."""
+    """Returns the kind and text of an error, to send to the peer. The text names no local path."""
     kind = next((index for index, each in enumerate(_KINDS) if isinstance(error, each)), 0)
-    return kind, shown(str(error)).encode()[:REASON_BYTES_MAX].decode(errors="ignore")
+    return kind, shown(without_paths(str(error))).encode()[:REASON_BYTES_MAX].decode(errors="ignore")
 
 
 def error_of(kind: int, reason: str) -> MegalfsError:

@@ -140,7 +140,7 @@ class Calls:
             raise NotFoundError(f"no service {name!r} here")
         try:
             question = msgspec.msgpack.decode(body, type=service.question)
-        except (msgspec.MsgspecError, RecursionError) as error:
+        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
             raise UsageError(f"malformed request to {name!r}: {error}") from error
         answer = msgspec.msgpack.encode(await service.answer(asker, question))
         if len(answer) > CALL_BYTES_MAX:
@@ -181,7 +181,7 @@ class Calls:
         answer = await self._exchange(session, service, msgspec.msgpack.encode(question))
         try:
             return msgspec.msgpack.decode(answer, type=shape)
-        except (msgspec.MsgspecError, RecursionError) as error:
+        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
             raise RemoteProtocolError(f"{session.name} sent an invalid response: {error}") from error
 
     async def ping(self, place: HostPort) -> None:

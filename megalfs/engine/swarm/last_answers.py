@@ -16,6 +16,7 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.protocol.sources import place_of
 from megalfs.engine.swarm.calls import OwnNodeError
 from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.redact import shown_url
 
 SILENT_S = 60.0  # about 15 unanswered polls
 
@@ -92,9 +93,10 @@ class LastAnswers:
             self._answering.add(where)
 
     def all(self) -> list[LastAnswer]:
-        """The last answer of each configured source."""
+        """The last answer of each configured source, for display."""
         return [
-            LastAnswer(place=place, at=at, why=self._why.get(place, "")) for place, at in self._at.items()
+            LastAnswer(place=shown_url(place), at=at, why=self._why.get(place, ""))
+            for place, at in self._at.items()
         ]
 
     def silent(self) -> list[LastAnswer]:

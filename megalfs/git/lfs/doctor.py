@@ -22,6 +22,7 @@ from megalfs.git.gitcmd import parse_git_version
 from megalfs.git.lfs.server_url import plain_url, spelled_in
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, is_complete, is_current, stub_path
 from megalfs.git.lfs.worktree.worktree import WorkTree
+from megalfs.redact import without_secrets
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
@@ -81,6 +82,7 @@ def _repository(tree: WorkTree, root: Path, settings: Settings) -> Iterator[Find
     is_asking = bool(agent or spelled_in(f"url = {committed}")) or tree.remote().startswith("megalfs::")
     if url and committed and plain_url(committed) != plain_url(url):
         seen = f"git's configuration says lfs.url is {url!r}, {LFSCONFIG} says {committed!r}"
+        seen = without_secrets(seen)
         yield Finding("lfs-url", "note", seen, "git config --unset lfs.url")
     if not url and not committed:
         yield from _remotes(tree)

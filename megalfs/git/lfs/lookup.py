@@ -9,7 +9,6 @@ from __future__ import annotations
 import io
 import logging
 import re
-import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -19,6 +18,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 
 from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.toml import parse_toml
 from megalfs.engine.net import reach
 from megalfs.engine.protocol.link import S3_SCHEME, parse_http_url, parse_s3_url
 from megalfs.engine.protocol.node_key import NodeKey
@@ -62,10 +62,7 @@ class RepositoryFile(Struct, frozen=True):
         Raises:
             ConfigError: the text is not TOML, or a value is invalid.
         """
-        try:
-            document = tomllib.loads(text)
-        except tomllib.TOMLDecodeError as error:
-            raise ConfigError(f"{CONFIG_NAME}: {error}") from error
+        document = parse_toml(text, name=CONFIG_NAME)
         for name in sorted(set(document) - {"peers", "trackers", "servers"}):
             log.warning("%s: the key %r is not supported here and is ignored", CONFIG_NAME, name)
         try:

@@ -27,6 +27,7 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import SIZE_MAX, Oid
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.refusals import refusal_of
 from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, SpaceError
 from megalfs.git.lfs.remote import ADDRESSES_MAX, GET, PUT, decode, encode
 from megalfs.git.lfs.server.incoming import receive
@@ -126,7 +127,7 @@ class LfsLinks:
                     await receive(_StreamBody(stream), oid, self._intake, size=size)
             await asyncio.to_thread(self._shared.came, repo.id, oid, is_claimed=is_claimed)
         except (IntegrityError, SpaceError) as error:
-            await stream.send(encode({"error": str(error)}))
+            await stream.send(encode({"error": refusal_of(error)[1]}))
         else:
             log.info("%s received %s (%d bytes) from %s", repo.name, oid, size, stream.peer)
             await stream.send(encode({"send": False}))

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from megalfs.engine.chunk.tree import TREE_ENTRIES_MAX, Tree, TreeEntry
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.protocol.pathrules import path_fault, paths_fault
+from megalfs.engine.protocol.pathrules import DEPTH_MAX, path_fault, paths_fault
 from megalfs.errors import IntegrityError, PolicyError
 
 OID = Oid(bytes(range(32)))
@@ -104,3 +106,20 @@ def test_too_many_files() -> None:
         Tree((entry("a"),) * (TREE_ENTRIES_MAX + 1))
     with pytest.raises(IntegrityError):
         Tree.decode(HEAD + line("a") * (TREE_ENTRIES_MAX + 1))
+
+
+def test_too_many_lines_are_refused_before_they_take_memory() -> None:
+    encoded = HEAD + b"ab\n" * (2 << 20)
+    tracemalloc.start()
+    try:
+        with pytest.raises(IntegrityError, match=f"the limit is {TREE_ENTRIES_MAX}"):
+            Tree.decode(encoded)
+        assert tracemalloc.get_traced_memory()[1] < len(encoded)
+    finally:
+        tracemalloc.stop()
+
+
+def test_the_depth_of_a_path_is_limited() -> None:
+    assert Tree.decode(HEAD + line("a/" * DEPTH_MAX + "f")).entries
+    with pytest.raises(IntegrityError, match=f"more than {DEPTH_MAX} directories deep"):
+        Tree.decode(HEAD + line("a/" * (DEPTH_MAX + 1) + "f"))

@@ -428,7 +428,7 @@ class Reception:
             raise TemporaryError("the peer sent no request") from error
         try:
             opened = _read_open.decode(frame)
-        except (msgspec.MsgspecError, RecursionError) as error:
+        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
             raise RemoteProtocolError("the first frame is not a valid request for a stream") from error
         if not (opened.subject.isprintable() or not opened.subject):
             raise RemoteProtocolError("a subject with control characters")

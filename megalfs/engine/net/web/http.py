@@ -43,6 +43,7 @@ from megalfs.errors import (
     TemporaryError,
     UsageError,
 )
+from megalfs.redact import shown_url as shown_url
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -95,24 +96,19 @@ def parse_url(url: str) -> SplitResult:
         UsageError: another scheme, no host, user info, or control characters (header injection).
     """
     if _SPACE_OR_CONTROL.search(url):
-        raise UsageError(f"a URL with white space or control characters: {url[:80]!r}")
+        raise UsageError(f"a URL with white space or control characters: {shown_url(url)[:80]!r}")
     try:
         parts = urlsplit(url)
         port_is_valid = parts.port is None or parts.port > 0
     except ValueError as error:
-        raise UsageError(f"not a URL: {url[:80]!r} ({error})") from error
+        raise UsageError(f"not a URL: {shown_url(url)[:80]!r} ({error})") from error
     if parts.scheme not in {"http", "https"} or not parts.hostname or not port_is_valid:
-        raise UsageError(f"not an http or https URL: {url[:80]!r}")
+        raise UsageError(f"not an http or https URL: {shown_url(url)[:80]!r}")
     if parts.username is not None or parts.password is not None:
         raise UsageError(
             "a URL must not carry a user name or password", hint="credentials do not belong in links"
         )
     return parts
-
-
-def shown_url(url: str) -> str:
-    """A URL without its query. The query of a signed URL is a credential."""
-    return url.partition("?")[0]
 
 
 def check_status(status: int, url: str) -> None:
@@ -337,7 +333,7 @@ class HttpConnection:
     def _wants_login(self, proxy: Proxy) -> NotAuthorisedError:
         self.close()
         return NotAuthorisedError(
-            f"{proxy} requires a login", hint="http://USER:PASSWORD@HOST:PORT names one"
+            f"{proxy} requires a login", hint="put USER:PASSWORD@ before the host in its URL"
         )
 
     def _send(

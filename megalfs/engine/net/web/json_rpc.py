@@ -11,8 +11,12 @@ from msgspec import Raw, Struct
 from megalfs.engine.net import reach
 from megalfs.engine.net.web.http import HttpClient, check_status, parse_url
 from megalfs.errors import OriginRefusedError, RemoteProtocolError, TemporaryError
+from megalfs.redact import shown_url
 
-ANSWER_BYTES_MAX = 128 << 20  # a full Bitcoin block as JSON has tens of MB
+ANSWER_BYTES_MAX = (
+    128 << 20
+)  # a full Bitcoin block as JSON has tens of MBfrom megalfs.redact import shown_url
+
 ANSWER_S_MAX = 30.0
 BATCH_CALLS_MAX = 50
 
@@ -81,7 +85,7 @@ class JsonRpc:
         try:
             reply = self._http.send("POST", self._url, body, headers=headers, bytes_max=ANSWER_BYTES_MAX)
         except (TemporaryError, RemoteProtocolError) as error:
-            raise type(error)(str(error).replace(self._url, self.name), hint=error.hint) from None
+            raise type(error)(str(error).replace(shown_url(self._url), self.name), hint=error.hint) from None
         # Bitcoin Core sends errors with status 500.
         if reply.status == 401 or b'"code"' not in reply.body[:200]:
             check_status(reply.status, self.name)

@@ -137,7 +137,7 @@ class PausingLink(LinkHeaders):
             return False
         last, self.paused_until = self.paused_until, time.monotonic() + pause_s
         if last is None:
-            log.warning("%s limits the rate of requests; waiting %.0f s", reply.url, pause_s)
+            log.warning("%s limits the rate of requests; waiting %.0f s", shown_url(reply.url), pause_s)
         return True
 
     def resume(self) -> None:
