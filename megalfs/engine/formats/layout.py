@@ -60,11 +60,11 @@ class Refused(ValueError):  # noqa: N818 - control flow inside the readers, neve
     """Raised inside a reader: the header makes the file plain for the reason in `str()`."""
 
 
-def layout_fault(layout: Layout, size: int) -> str | None:
-    """The reason why this layout does not fit a file of `size` bytes, or None."""
-    if not 0 < layout.header_bytes <= min(size, HEADER_BYTES_MAX + 8):
+def layout_fault(layout: Layout, size: int, *, is_for_chunks: bool = True) -> str | None:
+    """The reason why this layout does not fit a file of `size` bytes, or None. Only chunking limits its header."""
+    if not 0 < layout.header_bytes <= (min(size, HEADER_BYTES_MAX + 8) if is_for_chunks else size):
         return "header-size"
-    if len(layout.tensors) > TENSORS_MAX:
+    if is_for_chunks and len(layout.tensors) > TENSORS_MAX:
         return "too-many-tensors"
     if len({tensor.name for tensor in layout.tensors}) != len(layout.tensors):
         return "duplicate-key"

@@ -26,6 +26,7 @@ from megalfs.engine.formats.strict_json import JsonFault, JsonValue
 LENGTH_BYTES = 8
 ALIGNMENT = 8  # alignment of the tensor data
 PROBE_BYTES = LENGTH_BYTES + 1
+LOADED_HEADER_BYTES_MAX = 100_000_000  # the specification's limit
 
 _BITS = {
     "BOOL": 8,
@@ -58,17 +59,18 @@ def is_safetensors(prefix: bytes | memoryview) -> bool:
     return len(prefix) >= PROBE_BYTES and prefix[LENGTH_BYTES : LENGTH_BYTES + 1] == b"{"
 
 
-def read(prefix: bytes | memoryview, size: int, *, allows_null: bool = False) -> Reading:
+def read(prefix: bytes | memoryview, size: int, *, is_for_chunks: bool = True) -> Reading:
     """Reads the header of a file of `size` bytes, of which `prefix` is the start and at least nine bytes.
 
     Args:
-        allows_null: accepts `"__metadata__": null`, which MLX writes. Chunking must not: its cut points would change.
+        is_for_chunks: applies the limits of chunking, whose cut points must never change. A reader of tensors accepts
+            longer headers, more tensors, and the `"__metadata__": null` that MLX writes.
 
     Raises:
         Refused: the header cannot be used.
     """
     header_bytes = int.from_bytes(prefix[:LENGTH_BYTES], "little")
-    if header_bytes > HEADER_BYTES_MAX:
+    if header_bytes > (HEADER_BYTES_MAX if is_for_chunks else LOADED_HEADER_BYTES_MAX):
         raise Refused("header-too-large")
     data_start = LENGTH_BYTES + header_bytes
     if data_start > size:
@@ -79,10 +81,12 @@ def read(prefix: bytes | memoryview, size: int, *, allows_null: bool = False) ->
         header = strict_json.parse(bytes(prefix[LENGTH_BYTES:data_start]))
     except JsonFault as e:
         raise Refused(str(e)) from e
-    if allows_null and isinstance(header, dict) and header.get("__metadata__") is None:
+    if not is_for_chunks and isinstance(header, dict) and header.get("__metadata__") is None:
         header["__metadata__"] = {}
-    layout = Layout("safetensors", data_start, _tensors(header, data_start))
+    layout = Layout("safetensors", data_start, _tensors(header, data_start, is_for_chunks=is_for_chunks))
     _check_gapless(layout, size)
+    if (fault := layout_fault(layout, size, is_for_chunks=is_for_chunks)) is not None:
+        raise Refused(fault)
     return layout
 
 
@@ -104,13 +108,13 @@ def write_header(tensors: Iterable[Tensor], metadata: Mapping[str, str]) -> byte
     return len(text).to_bytes(LENGTH_BYTES, "little") + text
 
 
-def _tensors(header: JsonValue, data_start: int) -> tuple[Tensor, ...]:
+def _tensors(header: JsonValue, data_start: int, *, is_for_chunks: bool) -> tuple[Tensor, ...]:
     if not isinstance(header, dict):
         raise Refused("json-invalid")
     metadata = header.pop("__metadata__", {})
     if not isinstance(metadata, dict) or not all(isinstance(text, str) for text in metadata.values()):
         raise Refused("bad-metadata")
-    if len(header) > TENSORS_MAX:
+    if is_for_chunks and len(header) > TENSORS_MAX:
         raise Refused("too-many-tensors")
     tensors = [_tensor(name, entry, data_start) for name, entry in header.items()]
     return tuple(sorted(tensors, key=lambda tensor: (tensor.offset, tensor.length, tensor.name)))
@@ -150,6 +154,3 @@ def _check_gapless(layout: Layout, size: int) -> None:
         end += tensor.length
     if end != size:
         raise Refused("trailing-bytes" if end < size else "tensors-beyond-end")
-    fault = layout_fault(layout, size)
-    if fault is not None:
-        raise Refused(fault)

@@ -44,14 +44,20 @@ class IpfsNode:
             raise RemoteProtocolError(f"{self._name} did not store the file")
         return found[1].decode()
 
-    def get(self, cid: str, path: Path, *, bytes_max: int) -> None:
-        """Writes a file to `path`."""
+    def get(self, cid: str, path: Path, *, size: int, bytes_max: int) -> None:
+        """Writes a file to `path`. Its `size` is 0 if it is unknown."""
         with path.open("wb") as file:
-            file.writelines(self._post(f"cat?arg={quote(cid)}", headers={}, bytes_max=bytes_max))
+            file.writelines(self._post(f"cat?arg={quote(cid)}", headers={}, bytes_max=size or bytes_max))
+            self._check_whole(file.tell(), size)
 
     def pin(self, cid: str) -> None:
         """Makes the node keep a file."""
         b"".join(self._post(f"pin/add?arg={quote(cid)}", headers={}))
+
+    def _check_whole(self, received: int, size: int) -> None:
+        """kubo reports a failure after the status 200 only in a trailer, which `http.client` drops."""
+        if received < size:
+            raise TemporaryError(f"{self._name} sent only {received} of {size} bytes")
 
     def _post(
         self,
@@ -76,5 +82,8 @@ class IpfsNode:
                     if size > bytes_max:
                         raise IntegrityError(f"it has more than {bytes_max} bytes")
                     yield block
+                announced = response.headers.get("X-Content-Length", "")
+                if command.startswith("cat?") and announced.isdecimal():
+                    self._check_whole(size, int(announced))
             except (OSError, http.client.HTTPException) as error:
                 raise TemporaryError(f"{self._name} stopped in the middle of its answer") from error

@@ -61,7 +61,7 @@ class MangoStorage:
         try:
             if stored.network == IPFS:
                 path = self._scratch / stored.name
-                self._ipfs.get(stored.name, path, bytes_max=stored.size or bytes_max)
+                self._ipfs.get(stored.name, path, size=stored.size, bytes_max=bytes_max)
                 self._fetched[stored] = path
             else:
                 self._pull([stored])

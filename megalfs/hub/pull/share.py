@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from megalfs.engine.disk.target import make_parent
 from megalfs.engine.formats import safetensors
-from megalfs.engine.formats.layout import HEADER_BYTES_MAX, Tensor
+from megalfs.engine.formats.layout import Tensor
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.pull.job import Job, small_job
 from megalfs.engine.pull.targets import Wanted
@@ -119,7 +119,9 @@ class HfShare:
             with path.open("rb") as file:
                 length = int.from_bytes(file.read(safetensors.LENGTH_BYTES), "little")
                 file.seek(0)
-                header = file.read(safetensors.LENGTH_BYTES + min(length, HEADER_BYTES_MAX))
+                header = file.read(
+                    safetensors.LENGTH_BYTES + min(length, safetensors.LOADED_HEADER_BYTES_MAX)
+                )
             if SOURCE_KEY in safetensors.read_metadata(header):
                 remove(store, path, is_forced=True)
 

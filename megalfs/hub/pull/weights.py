@@ -113,7 +113,7 @@ def _read_header(ranges: Ranges, name: str) -> tuple[bytes, Layout]:
     while True:
         prefix += ranges.read(len(prefix), wanted - len(prefix))
         try:
-            reading = safetensors.read(prefix, ranges.size, allows_null=True)
+            reading = safetensors.read(prefix, ranges.size, is_for_chunks=False)
         except Refused as error:
             raise UsageError(f"{name} is not a safetensors file: {error}") from error
         if isinstance(reading, Layout):

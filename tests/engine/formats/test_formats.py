@@ -13,8 +13,9 @@ import safetensors.numpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from megalfs.engine.formats import safetensors as reader
 from megalfs.engine.formats.header import read_layout
-from megalfs.engine.formats.layout import Layout, NeedMore, Plain, Tensor, layout_fault, regions
+from megalfs.engine.formats.layout import Layout, NeedMore, Plain, Refused, Tensor, layout_fault, regions
 
 U8 = {"dtype": "U8", "shape": [4], "data_offsets": [0, 4]}
 
@@ -111,6 +112,19 @@ def test_header_length_is_capped_before_anything_is_asked_for() -> None:
     start = struct.pack("<Q", cap + 1) + b"{"
     assert read_layout(start, cap + 9) == Plain("header-too-large")
     assert read_layout(struct.pack("<Q", (1 << 64) - 1) + b"{", 1 << 40) == Plain("header-too-large")
+
+
+def test_a_reader_of_tensors_takes_headers_that_chunking_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The README of safetensors, "Notes", limits a header to 100 MB, and the number of tensors not at all."""
+    for module in ("safetensors", "layout"):
+        monkeypatch.setattr(f"megalfs.engine.formats.{module}.TENSORS_MAX", 0)
+    blob = blob_of(json.dumps({"a": U8}).encode().ljust(17 << 20), b"1234")
+    layout = reader.read(blob, len(blob), is_for_chunks=False)
+    assert layout.tensors == (Tensor("a", "U8", (4,), len(blob) - 4, 4),)
+    assert read_layout(blob, len(blob)) == Plain("header-too-large")
+    assert reader.read(blob_of(b"{", length=10**8), 1 << 40, is_for_chunks=False) == NeedMore(10**8 + 8)
+    with pytest.raises(Refused, match="header-too-large"):
+        reader.read(blob_of(b"{", length=10**8 + 1), 1 << 40, is_for_chunks=False)
 
 
 @pytest.mark.parametrize("size", range(10))

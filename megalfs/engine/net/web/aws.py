@@ -102,7 +102,12 @@ def _client(session: boto3.session.Session, region: str | None, *, is_signed: bo
     )
     client = session.client("s3", region_name=region, config=config)
     if "amazonaws.com" in client.meta.endpoint_url:
-        return client
+        chosen = client.meta.config.s3 or {}
+        if chosen.get("addressing_style", "auto") != "auto":
+            return client
+        # With "auto", boto3 signs URLs for the global host, which refuses the regions opened after March 2019.
+        config = config.merge(Config(s3={**chosen, "addressing_style": "virtual"}))
+        return session.client("s3", region_name=region, config=config)
     # Servers other than Amazon's may refuse the trailing checksum of each part.
     checksums = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")  # noqa: TID251 - as above
     config = config.merge(Config(request_checksum_calculation=checksums.lower()))

@@ -1,4 +1,4 @@
-"""The decisions of a client of the BitTorrent DHT (BEP 5, BEP 44). `git/dht/client.py` sends the packets.
+"""The decisions of a client of the BitTorrent DHT (BEP 5, 42, 44). `git/dht/client.py` sends the packets.
 
 A **target** is a position of 20 bytes in the DHT. The 8 nodes with the nearest ids store what belongs there: the
 addresses that were announced, and one item.
@@ -10,6 +10,7 @@ import hashlib
 import ipaddress
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from itertools import zip_longest
 from random import Random
 
@@ -40,6 +41,8 @@ RETRY_S = 5.0
 _ADDRESS_BYTES = 6
 _CONTACT_BYTES = TARGET_BYTES + _ADDRESS_BYTES
 _UNKNOWN = 1 << 8 * TARGET_BYTES  # the distance of a start node, whose id is not known yet
+_ID_MASK, _ID_BITS = 0x030F3FFF, 21  # BEP 42: these bits of an address decide the first bits of an id
+_CRC32C = 0x82F63B78  # Castagnoli's polynomial, reflected
 
 Reply = Mapping[bytes, Bencoded]
 
@@ -135,6 +138,19 @@ def _network(address: HostPort) -> str:
     return address.host.rpartition(".")[0] if is_public(address.host) else str(address)
 
 
+@lru_cache(maxsize=4096)
+def is_bound(node_id: bytes, host: str) -> bool:
+    """Whether an id follows from a node's IPv4 address, as BEP 42 demands of public addresses."""
+    if not is_public(host):
+        return True
+    crc = 0xFFFFFFFF
+    for octet in (int(ipaddress.IPv4Address(host)) & _ID_MASK | (node_id[-1] & 7) << 29).to_bytes(4, "big"):
+        crc ^= octet
+        for _ in range(8):
+            crc = crc >> 1 ^ (_CRC32C if crc & 1 else 0)
+    return (crc ^ 0xFFFFFFFF ^ int.from_bytes(node_id[:4], "big")) >> 32 - _ID_BITS == 0
+
+
 def peers_to_dial(replies: Mapping[HostPort, Reply], rng: Random) -> list[HostPort]:
     """The announced addresses in random order. Neither one DHT node nor one network can crowd out the others."""
     lists = []
@@ -177,7 +193,7 @@ class Search:
     def to_query(self) -> list[HostPort]:
         """The nodes to query now."""
         room = min(QUERIES_AT_ONCE - len(self._open), QUERIES_MAX - len(self._queried))
-        wanted = dict.fromkeys([*self._start, *self._nearest(self._distances)])
+        wanted = dict.fromkeys([*self._start, *self._wanted()])
         chosen = [address for address in wanted if address not in self._queried][:room]
         self._queried.update(chosen)
         self._open.update(chosen)
@@ -201,13 +217,16 @@ class Search:
     def is_done(self) -> bool:
         """Whether the nearest nodes have all replied, or no query is left."""
         is_spent = len(self._queried) >= QUERIES_MAX and not self._open
-        return is_spent or all(address in self.replies for address in self._nearest(self._distances))
+        return is_spent or all(address in self.replies for address in self._wanted())
 
     @property
     def tokens(self) -> dict[HostPort, Bencoded]:
-        """The nearest nodes that accept writes, each with its write token."""
+        """The nearest nodes that accept writes, each with its write token. Nodes with unbound ids only fill gaps."""
         writable = [address for address, reply in self.replies.items() if b"token" in reply]
-        return {address: self.replies[address][b"token"] for address in self._nearest(writable)}
+        return {
+            address: self.replies[address][b"token"]
+            for address in self._nearest(writable, prefers_bound=True)
+        }
 
     @property
     def items(self) -> list[DhtItem]:
@@ -217,10 +236,21 @@ class Search:
     def _distance(self, node_id: bytes) -> int:
         return int.from_bytes(node_id, "big") ^ int.from_bytes(self.target, "big")
 
-    def _nearest(self, addresses: Iterable[HostPort]) -> list[HostPort]:
+    def _wanted(self) -> list[HostPort]:
+        """The nodes to write to, and the nearest of all: clients without BEP 42 write there."""
+        return [*self._nearest(self._distances, prefers_bound=True), *self._nearest(self._distances)]
+
+    def _is_unbound(self, address: HostPort) -> bool:
+        if (distance := self._distances[address]) == _UNKNOWN:
+            return True
+        node_id = distance ^ int.from_bytes(self.target, "big")
+        return not is_bound(node_id.to_bytes(TARGET_BYTES, "big"), address.host)
+
+    def _nearest(self, addresses: Iterable[HostPort], *, prefers_bound: bool = False) -> list[HostPort]:
         """Returns the nearest nodes, at most one per network, since an attacker can choose any id."""
         found: dict[str, HostPort] = {}
-        for address in sorted(addresses, key=self._distances.__getitem__):
+        ranked = sorted(addresses, key=self._distances.__getitem__)
+        for address in sorted(ranked, key=self._is_unbound) if prefers_bound else ranked:
             found.setdefault(_network(address), address)
             if len(found) == NEAREST:
                 break

@@ -129,6 +129,37 @@ def test_a_search_ends_at_the_nearest_nodes_of_different_networks() -> None:
     assert count <= 64
 
 
+BEP_42 = {
+    "124.31.75.21": "5fbfbff10c5d6a4ec8a88e4c6ab4c28b95eee401",
+    "21.75.31.124": "5a3ce9c14e7a08645677bbd1cfe7d8f956d53256",
+    "65.23.51.170": "a5d43220bc8f112a3d426c84764f8c2a1150e616",
+    "84.124.73.14": "1b0321dd1bb1fe518101ceef99462b947a01ff41",
+    "43.213.53.83": "e56f6cbf5b7c4be0237986d5243b87aa6d51305a",
+}
+
+
+@pytest.mark.parametrize(("host", "text"), BEP_42.items())
+def test_vectors_of_bep_42(host: str, text: str) -> None:
+    def flipped(bit: int) -> bytes:
+        return (int(text, 16) ^ 1 << 159 - bit).to_bytes(20, "big")
+
+    assert dht.is_bound(bytes.fromhex(text), host)
+    assert [dht.is_bound(flipped(bit), host) for bit in (0, 20, 21, 159)] == [False, False, True, False]
+    assert dht.is_bound(flipped(0), "10.0.0.1")
+
+
+def test_nodes_that_chose_their_ids_are_read_but_do_not_displace_storage_nodes() -> None:
+    """BEP 42, "Enforcement"."""
+    bound = {HostPort(host, 6881): bytes.fromhex(text) for host, text in BEP_42.items()}
+    chosen = {HostPort(f"12.0.{n}.1", 6881): n.to_bytes(20, "big") for n in range(1, 9)}
+    search = Search(bytes(20), [], bound | chosen)
+    while not search.is_done:
+        for node in search.to_query():
+            search.replied(node, {b"id": (bound | chosen)[node], b"token": b"t"})
+    assert search.replies.keys() == (bound | chosen).keys()
+    assert list(search.tokens) == [*sorted(bound, key=bound.__getitem__), *list(chosen)[:3]]
+
+
 def test_a_search_with_endless_referrals_stops() -> None:
     search, count = Search(bytes(20), [SOURCE], {}), 0
     while not search.is_done:
