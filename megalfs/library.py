@@ -523,11 +523,11 @@ class Node:
         if self._thread is not None:
             return self
         root = Root.open(_root_path(self._root), create=True)
-        running = root.read_node()
+        running = root.processes.read_node()
         if running is None or running.owner == root.owner() or "listen" in self._given:
             info = self._start_own()
             published, listen = list(info.blobs), str(HostPort(info.host, info.port))
-            running = next((each for each in root.read_nodes() if each.listen == listen), None)
+            running = next((each for each in root.processes.read_nodes() if each.listen == listen), None)
         else:
             for path in self._paths:
                 _size_of(path, self._exclude, self._root)  # a bad path must not change the node
@@ -535,7 +535,10 @@ class Node:
                 log.warning("%s", line)
             published = [publish(path, exclude=self._exclude, root=self._root) for path in self._paths]
         self.links = [str(each.link) for each in published]
-        self.address, self.key = str(own_addresses(root, self._settings, running)[0]), str(root.public_key())
+        self.address, self.key = (
+            str(own_addresses(root, self._settings, running)[0]),
+            str(root.identity.public_key()),
+        )
         return self
 
     def _start_own(self) -> NodeInfo:

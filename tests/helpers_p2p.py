@@ -118,7 +118,7 @@ class P2pNode:
         self.git_environ = self.megalfs.environ | AUTHOR | {
             "MEGALFS_ROOT": str(self.megalfs.root),
         }  # fmt: skip
-        self.key = str(Root.open(self.megalfs.root, create=True).create_key().public)
+        self.key = str(Root.open(self.megalfs.root, create=True).identity.create_key().public)
 
     def start(self, *argv: object, addr: str = "127.0.0.1:0") -> P2pNode:
         """Runs `node start`."""

@@ -35,7 +35,7 @@ async def hub_node(directory: Path, upstream: str = "", **settings: object) -> A
         node = PeerNode(
             store,
             chosen,
-            store.root.load_or_create_key(),
+            store.root.identity.load_or_create_key(),
             services=[lambda node: HubGateway(node, HfCache(directory / "hub"), {})],
         )
         await node.start(HostPort("127.0.0.1", 0), http=http_server)

@@ -33,7 +33,7 @@ async def running(
 ) -> AsyncIterator[PeerNode]:
     """A node with its root in a directory, which serves on a port of its own."""
     with Store(Root.open(directory, create=True)) as store:
-        key = store.root.load_or_create_key()
+        key = store.root.identity.load_or_create_key()
         known = Settings(**{"discover": False, "hub_upstream": "", **settings})
         node = PeerNode(store, known, key, services=services, is_tracker=is_tracker)
         await node.start(HostPort("127.0.0.1", 0), http=http_server)

@@ -9,7 +9,7 @@ from processes import environment
 
 import megalfs
 from megalfs.engine.node import control
-from megalfs.engine.store import root as roots
+from megalfs.engine.store import processes as records
 from megalfs.engine.store.root import Root
 
 
@@ -28,9 +28,9 @@ def test_a_root_names_a_running_node_until_the_last_one_closes(
         control.close_unpublished(root)
         assert told == [first.address, second.address]
         nodes.pop(closed).close()
-        running = root.read_node()
+        running = root.processes.read_node()
         assert running is not None
         assert running.listen == nodes[0].address
-        assert root.host in roots._held, "other containers stay locked out"
+        assert root.host in records._held, "other containers stay locked out"
     assert not list(root.host.glob("node*.json"))
-    assert root.host not in roots._held
+    assert root.host not in records._held

@@ -52,16 +52,16 @@ def add_commands(commands: Commands) -> None:
 
 def _init(context: Context) -> int:
     root = context.root(create=True)
-    _print(context, root.create_key().public)
+    _print(context, root.identity.create_key().public)
     context.ui.note(f"made a key in {root.host}; anyone who reads it can sign as this node")
     return 0
 
 
 def _renew(context: Context) -> int:
     root = context.root(create=False)
-    if (running := root.read_node()) is not None:
+    if (running := root.processes.read_node()) is not None:
         raise BusyError(f"a node runs with the old key (pid {running.owner.pid})", hint="megalfs node stop")
-    _print(context, root.renew_key().public)
+    _print(context, root.identity.renew_key().public)
     context.ui.note("machines that trust this node need the new key in their setting trusted_keys")
     return 0
 
@@ -118,7 +118,9 @@ def _import_nostr(context: Context) -> int:
     else:
         text = sys.stdin.readline()
     root = context.root(create=True)
-    path, author = keep_nostr_key(root, root.load_or_create_key(), bech32.decode("nsec", text.strip()))
+    path, author = keep_nostr_key(
+        root, root.identity.load_or_create_key(), bech32.decode("nsec", text.strip())
+    )
     public = bech32.encode("npub", bytes.fromhex(author.pubkey))
     context.ui.answer({"npub": public, "path": str(path)}, public)
     context.ui.note(
@@ -137,7 +139,7 @@ def _openssh(private: SigningKey) -> bytes:
 
 def _load(context: Context) -> SigningKey:
     root = context.root(create=False)
-    private = root.load_key()
+    private = root.identity.load_key()
     if private is None:
         raise NotFoundError(f"no key in {str(root.host)!r}", hint="megalfs auth init makes one")
     return private

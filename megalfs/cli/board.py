@@ -70,7 +70,7 @@ class Workspace:
         from megalfs.git.personas import own_key_in
 
         key, root = own_key_in(url), self._context.root(create=True)
-        if key is not None and key != root.public_key():
+        if key is not None and key != root.identity.public_key():
             raise NotFoundError(
                 f"the key {key.peer_id} in the repository's URL does not belong to the root {str(root.path)!r}",
                 hint="add --persona NAME (megalfs persona list), or remove that key from the URL",
@@ -125,7 +125,7 @@ class Workspace:
 
         root = self._context.root(create=True)
         name = self._context.args.persona or (self.tree.user if self.tree else "")
-        author = load_note_author(root, root.load_or_create_key(), name=name)
+        author = load_note_author(root, root.identity.load_or_create_key(), name=name)
         note = self.notes.write(author, draft)
         self.wake()
         return note
@@ -152,7 +152,7 @@ class Workspace:
 
     def check(self, author: Author | None) -> None:
         """Raises NotAuthorisedError unless the user may push to the repository, or is `author`."""
-        own = self._context.root(create=True).public_key()
+        own = self._context.root(create=True).identity.public_key()
         if own not in self.notes.maintainers and (author is None or author.node != own):
             raise NotAuthorisedError(
                 f"this is only for users who may push to {self.repo.name}"

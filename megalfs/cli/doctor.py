@@ -129,7 +129,7 @@ def _root(context: Context, path: Path) -> Iterator[Finding]:
     yield Finding("root", "ok", f"{path}{', shared with other machines' * root.is_shared}")
     yield _index(root)
     yield _free_space(path)
-    running = root.read_node()
+    running = root.processes.read_node()
     if running is None:
         yield Finding("node", "ok", "none runs on this root")
     else:
@@ -141,7 +141,7 @@ def _index(root: Root) -> Finding:
     from megalfs.engine.store.blobs import Store
 
     with Store(root) as store:
-        count, directory = store.count(), store.index.directory
+        count, directory = store.count(), store.index.file.directory
     seen = f"{count_text(count, 'blob')} in {directory or 'memory'}"
     if directory == root.local:
         return Finding("index", "ok", seen)

@@ -25,7 +25,8 @@ from megalfs.errors import (
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.engine.store.root import Root, RunningNode
+    from megalfs.engine.store.processes import RunningNode
+    from megalfs.engine.store.root import Root
 
 LOOK_S = 2.0
 
@@ -47,7 +48,9 @@ def _lone_tracker(context: Context) -> tuple[Root, RunningNode] | None:
     """The tracker of this root, unless a node runs beside it and has trackers to ask."""
     with suppress(NotFoundError):
         root = context.root(create=False)
-        if (trackers := root.read_trackers()) and not (root.read_node() and context.settings().trackers):
+        if (trackers := root.processes.read_trackers()) and not (
+            root.processes.read_node() and context.settings().trackers
+        ):
             return root, trackers[0]
     return None
 
@@ -76,7 +79,7 @@ def _forget_directly(context: Context, name: str) -> dict[str, object]:
     from megalfs.keep.fleet import forget_at_trackers
 
     async def forget() -> dict[str, object]:
-        node = PeerNode(store, context.settings(), store.root.load_or_create_key())
+        node = PeerNode(store, context.settings(), store.root.identity.load_or_create_key())
         try:
             return await forget_at_trackers(node, name)
         finally:
@@ -236,7 +239,7 @@ def _with_own_versions(context: Context, document: dict[str, Any]) -> dict[str, 
 
     with suppress(MegalfsError), context.store(create=False) as store:
         names = store.names()
-        key = store.root.public_key() if names else None  # the call would create a missing key
+        key = store.root.identity.public_key() if names else None  # the call would create a missing key
         own = {
             each.record.name: each.record
             for each in names

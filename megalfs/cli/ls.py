@@ -69,7 +69,7 @@ def run_ls(context: Context) -> int:
 
 
 def _lines(store: Store, models: list[Model], readers_of: Callable[[Oid], list[str]]) -> Iterator[str]:
-    names, is_served = names_by_oid(store), store.root.read_node() is not None
+    names, is_served = names_by_oid(store), store.root.processes.read_node() is not None
     for model in models:
         yield _model_line(
             model, "changed" if _has_changed(store, model) else "served" if is_served else "here"

@@ -54,7 +54,7 @@ def _register(context: Context) -> int:
     from megalfs.git.bitcoin.registrar import Registrar, new_claim
 
     root, name = context.root(create=True), context.args.name
-    claim = new_claim(name, root.load_or_create_key().public)
+    claim = new_claim(name, root.identity.load_or_create_key().public)
     with _resolver(context) as resolver:
         if resolver.chain is None:
             raise ConfigError(

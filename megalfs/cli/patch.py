@@ -52,7 +52,7 @@ def _open(context: Context) -> int:
     from megalfs.git.board.core.drafts import patch
 
     with Workspace.opened(context) as workspace:
-        own = context.root(create=True).public_key()
+        own = context.root(create=True).identity.public_key()
         tip, branch = _head()
         for item in workspace.board.items:
             if item.is_patch and item.is_open and item.author.node == own and item.versions[-1].tip == tip:
@@ -87,7 +87,7 @@ def _update(context: Context) -> int:
     from megalfs.git.board.core.drafts import update
 
     with Workspace.opened(context) as workspace:
-        item, own = workspace.patch(context.args.id), context.root(create=True).public_key()
+        item, own = workspace.patch(context.args.id), context.root(create=True).identity.public_key()
         if item.author.node != own:
             raise NotAuthorisedError(
                 f"{item.short} is a patch of {workspace.author_name(item.author)}", hint="megalfs patch open"

@@ -186,7 +186,7 @@ def publish_paths(
                 context.ui.record(fields)
                 continue
             context.ui.note(_summary(entry, time.monotonic() - started_s))
-            if to is None and path == next(reversed(sizes)) and store.root.read_node() is None:
+            if to is None and path == next(reversed(sizes)) and store.root.processes.read_node() is None:
                 context.ui.note("no node runs here that could serve this; start one: megalfs node start")
             show_link(context.ui, link, name=name, origin=to)
     return 0

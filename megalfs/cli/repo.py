@@ -265,7 +265,7 @@ def _share(context: Context, path: Path) -> int:
     to_bind = _check_persona(context, path)
     context.warn_of_unanswered([*args.allow, *(readers(args.reader) or ())])
     with _open(context, create=True) as repos:
-        own = context.root(create=True).public_key()
+        own = context.root(create=True).identity.public_key()
         repo = add_repository(
             repos,
             own,
@@ -356,7 +356,7 @@ def _invite(context: Context) -> int:
     named, token = context.args.repo or context.args.repo_id, secrets.token_bytes(SECRET_BYTES)
     to_bind = None if named else _check_persona(context, Path())
     with _open(context, create=True) as repos:
-        own = context.root(create=True).public_key()
+        own = context.root(create=True).identity.public_key()
         repo = (
             find_repository(repos, named)
             if named
@@ -495,7 +495,7 @@ def _list_mirrors(context: Context, repos: Repos, left_out: Mapping[str, int]) -
     from megalfs.git.dht.mirrors import Mirrors
 
     for mirror in Mirrors(repos).all():
-        fields = repo_fields(repos, mirror.as_repo(context.root(create=False).public_key()), ())
+        fields = repo_fields(repos, mirror.as_repo(context.root(create=False).identity.public_key()), ())
         fields |= {"here": True, "mirror_of": str(mirror.url), "url": f"gittorrent::{mirror.url}"}
         fields |= repo_find.dht_fields(left_out, mirror.id)
         if context.ui.is_json:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from megalfs.cli.context import Context
     from megalfs.engine.protocol.link import Link
     from megalfs.engine.store.blobs import Store
-    from megalfs.engine.store.root import RunningNode
+    from megalfs.engine.store.processes import RunningNode
 
 POLL_S = 1.0
 

@@ -97,7 +97,7 @@ def _seed(context: Context) -> int:
 
     paths = _paths(context)
     with context.store(create=True) as store:
-        running = store.root.read_node()
+        running = store.root.processes.read_node()
         if running is not None and context.args.listen is None:
             return seed_by_node(context, store, running, paths)
     return _serve(context, paths, is_tracker=False)
@@ -147,7 +147,7 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
     with context.store(create=True) as store, progress:
         if not is_tracker:
             store.root.check_writable()
-        if not is_tracker and (running := store.root.read_node()) is not None:
+        if not is_tracker and (running := store.root.processes.read_node()) is not None:
             raise BusyError(
                 f"a node runs here already (pid {running.owner.pid})",
                 hint="it serves what is published; megalfs node stop ends it",
@@ -293,11 +293,14 @@ def _stop(context: Context) -> int:
     from megalfs.engine.node.local_node import running_server
 
     root = context.root(create=False)
-    pid, role = running_server(root).owner.pid, "node" if root.read_node() else "tracker"
+    pid, role = running_server(root).owner.pid, "node" if root.processes.read_node() else "tracker"
     os.kill(pid, signal.SIGTERM)
     deadline_s = time.monotonic() + STOP_S_MAX
     pause = threading.Event()
-    while any(each and each.owner.pid == pid for each in (root.read_node(), *root.read_trackers())):
+    while any(
+        each and each.owner.pid == pid
+        for each in (root.processes.read_node(), *root.processes.read_trackers())
+    ):
         if time.monotonic() > deadline_s:
             raise BusyError(f"the {role} (pid {pid}) still runs after {STOP_S_MAX:.0f} s", hint=f"kill {pid}")
         pause.wait(0.02)
@@ -310,7 +313,7 @@ def _info(context: Context) -> int:
 
     root = context.root(create=False)
     running = running_server(root)
-    public = root.public_key()
+    public = root.identity.public_key()
     facts: dict[str, object] = {
         "key": public.did,
         "peer_id": public.peer_id,

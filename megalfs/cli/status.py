@@ -13,7 +13,8 @@ from megalfs.errors import ConfigError, NotFoundError, TemporaryError
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
-    from megalfs.engine.store.root import Root, RunningNode
+    from megalfs.engine.store.processes import RunningNode
+    from megalfs.engine.store.root import Root
 
 Fields: TypeAlias = "dict[str, object]"
 
@@ -96,7 +97,7 @@ def _state(context: Context) -> Fields:
             found = {"root": str(root.path), "blobs": store.count(), "holdings": count_holdings(store)}
         return {"running": False, **found, "models": _models(context), "pulls": pulls}
     answer = ask_node(root, running, "/v1/status")
-    local = [{"pid": each.owner.pid, "port": each.http_port} for each in root.read_trackers()]
+    local = [{"pid": each.owner.pid, "port": each.http_port} for each in root.processes.read_trackers()]
     return {"running": True, "pid": running.owner.pid, **answer, "pulls": pulls, "local_trackers": local}
 
 
@@ -114,7 +115,7 @@ def _pulls(root: Root) -> list[Fields]:
     from megalfs.engine.writing.gc import half_done
 
     swarms: dict[str, Fields] = {}
-    for running in root.read_pulls():
+    for running in root.processes.read_pulls():
         with suppress(TemporaryError):  # it ended a moment ago
             for swarm in _each(ask_node(root, running, "/v1/status"), "swarms"):
                 swarms[str(swarm.get("oid"))] = swarm

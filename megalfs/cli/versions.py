@@ -132,7 +132,7 @@ def withdraw_published(context: Context, store: Store, name: str) -> None:
     context.ui.answer({"name": name, "oid": str(record.oid), "seq": record.seq, "dry_run": is_dry}, name)
     effect = "machines keep the version that they have" if main == name else f"its machines go back to {main}"
     context.ui.note(f"{'would withdraw' if is_dry else 'withdrew'} the name {name}; {effect}")
-    if not is_dry and context.args.to is None and store.root.read_node() is None:
+    if not is_dry and context.args.to is None and store.root.processes.read_node() is None:
         context.ui.warn("other machines learn of this only from a node that runs here: megalfs node start")
 
 

@@ -18,7 +18,8 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.lan import no_neighbours
 from megalfs.engine.net.tasks import Tasks, wait_at_most
 from megalfs.engine.net.threads import in_daemon_thread
-from megalfs.engine.node.node import HttpServer, PeerNode, ServiceFactory
+from megalfs.engine.node.node import PeerNode, ServiceFactory
+from megalfs.engine.node.ports import HttpServer
 from megalfs.engine.node.twins import find_twin, watch_twins
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.signing import SigningKey
@@ -117,7 +118,7 @@ async def run_pull(
             await _share(node, options)
             if not store.root.is_read_only:
                 listening = str(HostPort(node.host, node.port))
-                pull_file = store.root.write_pull(listen=listening, http_port=node.port)
+                pull_file = store.root.processes.write_pull(listen=listening, http_port=node.port)
         if uses_lan:
             listen = options.listen or settings.listen
             host = listen.host if listen is not None else ""
@@ -270,7 +271,7 @@ async def run_node(
         BusyError: the port is taken, or another node runs on this root.
     """
     key = _key(store, create=True)
-    if store.root.has_moved and not tracker_only:
+    if store.root.identity.has_moved and not tracker_only:
         key = await _key_after_move(store, settings, key)
     node = PeerNode(store, settings, key, services=services, is_tracker=tracker_only)
     beside, record = Tasks(), None
@@ -282,7 +283,9 @@ async def run_node(
             node.follow_allow_keys()
             node.reached.listeners.append(partial(_write_node, node))
         elif not store.root.is_read_only:
-            record = store.root.write_tracker(listen=str(HostPort(node.host, node.port)), http_port=node.port)
+            record = store.root.processes.write_tracker(
+                listen=str(HostPort(node.host, node.port)), http_port=node.port
+            )
         if settings.discover and not tracker_only:
             node.neighbours.announce(listen.host, node.port)
         publishing = asyncio.create_task(_publish_all(node, paths, stop, progress, name, exclude))
@@ -298,7 +301,7 @@ async def run_node(
     finally:
         await beside.close()
         await node.close()
-        store.root.clear_node(str(HostPort(node.host, node.port)))
+        store.root.processes.clear_node(str(HostPort(node.host, node.port)))
         if record is not None:
             record.unlink(missing_ok=True)
 
@@ -311,9 +314,9 @@ async def _key_after_move(store: Store, settings: Settings, key: SigningKey) -> 
     finally:
         await node.close()
     if twin is None:
-        store.root.keep_key()
+        store.root.identity.keep_key()
         return key
-    new = store.root.renew_key()
+    new = store.root.identity.renew_key()
     log.warning(
         "%s has the key of this root, so this machine has a new one, %s: machines that trusted the old key for"
         " files published here need the new key in trusted_keys",
@@ -325,7 +328,7 @@ async def _key_after_move(store: Store, settings: Settings, key: SigningKey) -> 
 
 def _write_node(node: PeerNode) -> None:
     """Tells other processes of this root where the node is."""
-    node.store.root.write_node(
+    node.store.root.processes.write_node(
         listen=str(HostPort(node.host, node.port)),
         http_port=node.port,
         quic_port=node.link_port,
@@ -368,5 +371,5 @@ def _key(store: Store, *, create: bool) -> SigningKey:
     """Returns the root's key. If the root has none, a pull uses a temporary key for this process."""
     import secrets
 
-    key = store.root.load_or_create_key() if create else store.root.load_key()
+    key = store.root.identity.load_or_create_key() if create else store.root.identity.load_key()
     return key or SigningKey(secrets.token_bytes(32))

@@ -51,7 +51,7 @@ class Persona(Struct, frozen=True):
     @property
     def key(self) -> NodeKey:
         """Its node key."""
-        return Root.open(self.path, create=False).public_key()
+        return Root.open(self.path, create=False).identity.public_key()
 
     @property
     def gitconfig(self) -> Path:
@@ -257,7 +257,7 @@ def create_persona(home: Path, name: str, server: HostPort | None) -> Persona:
     user = secrets.token_hex(8)
     with map_os_errors(f"cannot write {str(persona.path)!r}"):
         persona.path.parent.mkdir(mode=0o700, exist_ok=True)
-        key = Root.open(persona.path, create=True).load_or_create_key().public
+        key = Root.open(persona.path, create=True).identity.load_or_create_key().public
         write_atomic(persona.path / socks.USER_FILE, f"{user}\n".encode(), durable=True)
         settings = {ROOT_KEY: str(persona.path)}
         for role in ("user", "author", "committer"):

@@ -149,7 +149,7 @@ class FleetService:
     def _read(self) -> list[SavedReport]:
         """Reads the saved reports. Nodes of release 0.1.0 saved them in the tracker's file."""
         root = self._node.store.root
-        is_own = self._path.exists() or root.read_trackers()
+        is_own = self._path.exists() or root.processes.read_trackers()
         path = self._path if is_own else root.host / "fleet.json"
         return msgspec.json.decode(path.read_bytes(), type=list[SavedReport])
 
@@ -305,7 +305,7 @@ class FleetService:
 
     def _seq(self, name: str, key: NodeKey) -> int:
         """Returns 0 for a name that is unknown or withdrawn."""
-        known = self._node.names_of(name, asker=self._node.key.public, keys={key})
+        known = self._node.names.names_of(name, asker=self._node.key.public, keys={key})
         return max(
             (each.record.seq for each in known if each.key == key and not each.record.is_withdrawn), default=0
         )

@@ -79,7 +79,7 @@ async def receive(
         MegalfsError: as a pull.
     """
     reach.name(settings.trackers)
-    node = PeerNode(store, isolated(settings), store.root.load_or_create_key())
+    node = PeerNode(store, isolated(settings), store.root.identity.load_or_create_key())
     try:
         place, secret = await _Search(node, code).run(settings.trackers, options.wait_peers_s)
         link = await _open(node, place, secret)

@@ -61,7 +61,7 @@ class SendingNode(PeerNode):
     def __init__(
         self, store: Store, settings: Settings, sent: PublishedLink, on_progress: Callable[[Snapshot], None]
     ) -> None:
-        super().__init__(store, isolated(settings), store.root.load_or_create_key())
+        super().__init__(store, isolated(settings), store.root.identity.load_or_create_key())
         self.code = SendCode.new()
         self._trackers = settings.trackers
         self._sent = sent

@@ -26,9 +26,9 @@ def test_forget_finds_the_tracker(tmp_path: Path, way: str) -> None:
             running(tmp_path / "head", services=[FleetService], is_tracker=True) as tracker,
             running(tmp_path / "desk", services=[FleetService]) as node,
         ):
-            tracker.store.root.write_tracker(listen=str(place(tracker)), http_port=tracker.port)
+            tracker.store.root.processes.write_tracker(listen=str(place(tracker)), http_port=tracker.port)
             if way == "flag beside a node":
-                node.store.root.write_node(listen=str(place(node)), http_port=node.port)
+                node.store.root.processes.write_node(listen=str(place(node)), http_port=node.port)
             kept = (Kept(name="m", path="/m", state="failed", why=STOPPED),)
             state = MachineState(name="gpu", at="", kept=kept, disk=Disk(path="/", total=1, free=1, ours=1))
             tracker.services[0]._fleet.put(NodeKey(bytes(32)), state, now=tracker.now())
@@ -48,6 +48,6 @@ def test_forget_finds_the_tracker(tmp_path: Path, way: str) -> None:
                 with pytest.raises(NotFoundError, match="no tracker knows"):
                     await asyncio.to_thread(fleet, "--forget", "gpu")
             finally:
-                node.store.root.clear_node()
+                node.store.root.processes.clear_node()
 
     asyncio.run(run())

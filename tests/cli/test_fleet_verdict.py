@@ -91,12 +91,12 @@ def test_a_node_without_trackers_does_not_hide_the_tracker_beside_it(tmp_path: P
         ):
             report(tracker, "gpu", Kept(name="m", path="/m"))
             report(node, "head", READY)
-            tracker.store.root.write_tracker(listen=str(place(tracker)), http_port=tracker.port)
-            node.store.root.write_node(listen=str(place(node)), http_port=node.port)
+            tracker.store.root.processes.write_tracker(listen=str(place(tracker)), http_port=tracker.port)
+            node.store.root.processes.write_node(listen=str(place(node)), http_port=node.port)
             try:
                 with pytest.raises(PartialError, match="on gpu"):
                     await fleet(tmp_path)
             finally:
-                node.store.root.clear_node()
+                node.store.root.processes.clear_node()
 
     asyncio.run(run())

@@ -90,7 +90,7 @@ def may_read(user, key, content):
 
 
 def key_of(user):
-    return str(Root.open(user.root, create=True).load_or_create_key().public)
+    return str(Root.open(user.root, create=True).identity.load_or_create_key().public)
 
 
 def test_files_are_found_by_path(ann, move):

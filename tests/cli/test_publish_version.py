@@ -16,7 +16,7 @@ from megalfs.errors import NotFoundError
 def test_a_version_that_only_the_machines_node_knows_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    Root.open(tmp_path, create=True).load_or_create_key()
+    Root.open(tmp_path, create=True).identity.load_or_create_key()
     answer = {"versions": [{"oid": "a" * 64, "seq": 1, "machines": ["gpu"]}]}
     monkeypatch.setattr(versions, "_ask", lambda *_: answer)
     code = main(

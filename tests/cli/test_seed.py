@@ -16,7 +16,7 @@ from megalfs import Node
 from megalfs.config import load
 from megalfs.engine.node.control import SeedOptions, hand_over
 from megalfs.engine.protocol.signing import SigningKey
-from megalfs.engine.store.root import RunningNode
+from megalfs.engine.store.processes import RunningNode
 
 New = Callable[[str], Megalfs]
 

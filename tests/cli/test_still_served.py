@@ -50,7 +50,7 @@ def also_served(store: Store, **environ: str) -> str:
 
 
 def test_seed_names_shared_repositories(store: Store, tmp_path: Path) -> None:
-    key, repos = store.root.load_or_create_key().public, Repos(store.root)
+    key, repos = store.root.identity.load_or_create_key().public, Repos(store.root)
     repos.add(Repo(id=RepoId.of("a" * 40, key), name="plans", creator=key, path=str(tmp_path)))
     repos.add(Repo(id=RepoId.of("b" * 40, key), name="announced", creator=key, is_external=True))
     repos.close()

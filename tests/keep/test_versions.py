@@ -71,7 +71,7 @@ def test_a_name_is_rolled_back_and_withdrawn(tmp_path: Path) -> None:
                     assert gpu.store.names("m")[0].record.is_withdrawn, "this node passes the withdrawal on"
 
     async def ask_versions(node: object) -> list[dict[str, object]]:
-        login = {"Authorization": f"Bearer {node.store.root.token()}"}
+        login = {"Authorization": f"Bearer {node.store.root.identity.token()}"}
         reply = await get(
             node, "/v1/local/versions", headers=login, method="POST", body=json.dumps({"name": "m"}).encode()
         )

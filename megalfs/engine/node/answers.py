@@ -11,26 +11,15 @@ from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk.mounts import MountHangError
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.net.threads import for_asker, in_daemon_thread
-from megalfs.engine.node.record_questions import mark_of
-from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.protocol.node_key import NodeKey
-from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.swarm.calls import Asker, Calls
 from megalfs.engine.swarm.questions import (
-    MARK_BYTES,
-    NEWS_BYTES_MAX,
     READERS_MAX,
     Held,
     ManifestPart,
-    Meant,
-    NameUpdates,
-    Records,
     WantedBlob,
     WantedManifest,
-    WantedMeaning,
-    WantedName,
-    WantedNews,
 )
 from megalfs.engine.swarm.swarms import Swarms
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
@@ -46,7 +35,7 @@ REFRESH_S_MAX = 0.25  # the part of that time which a look at the caches may tak
 
 
 class Answers:
-    """Handles the requests defined in `questions.py`."""
+    """Handles the requests for blobs and manifests in `questions.py`."""
 
     def __init__(
         self,
@@ -56,15 +45,13 @@ class Answers:
         absence: Callable[[str, Oid | None], MegalfsError],
         found_for: Callable[[NodeKey], FoundModels | None],
         hashed: Callable[[Oid, float], Awaitable[bool]],
-        names_of: Callable[[str, NodeKey, Set[NodeKey], bool], list[SignedName]],
-        meaning_of: Callable[[str, NodeKey], Meant],
         may_read: Callable[[NodeKey, Oid], bool],
         readers_of: Callable[[Oid], Set[NodeKey] | None],
     ) -> None:
         """
         Args:
             found_for: the models on this disk, if a node may read them all.
-            absence, hashed, names_of, meaning_of, may_read, readers_of: see these methods of `PeerNode`.
+            absence, hashed, may_read, readers_of: see these methods of `PeerNode`.
         """
         self._store = store
         self._swarms = swarms
@@ -73,8 +60,6 @@ class Answers:
         self._refresh: asyncio.Task[set[Oid]] | None = None  # one at a time, since a disk may hang
         self._refresh_due_at = 0.0
         self._hashed = hashed
-        self._names_of = names_of
-        self._meaning_of = meaning_of
         self._may_read = may_read
         self._readers_of = readers_of
 
@@ -82,9 +67,6 @@ class Answers:
         """Registers all handlers."""
         calls.serve("offers", WantedBlob, self._offers)
         calls.serve("manifest", WantedManifest, self._manifest)
-        calls.serve("names", WantedName, self._names)
-        calls.serve("news", WantedNews, self._news)
-        calls.serve("meaning", WantedMeaning, self._meaning)
 
     def _check(self, asker: Asker, oid: Oid) -> None:
         if not self._may_read(asker.key, oid):
@@ -142,29 +124,3 @@ class Answers:
             if manifest.oid == oid:
                 return manifest
         raise self._absence(f"manifest of {oid}", None)
-
-    async def _names(self, asker: Asker, wanted: WantedName) -> Records:
-        keys = {NodeKey(key) for key in wanted.keys}
-        found = await for_asker(self._names_of, wanted.name, asker.key, keys, wanted.is_any)
-        return Records([signed.encode() for signed in found[:NAMES_PER_ANSWER_MAX]])
-
-    async def _news(self, asker: Asker, wanted: WantedNews) -> NameUpdates:
-        return await for_asker(self._find_news, asker, wanted)
-
-    def _find_news(self, asker: Asker, wanted: WantedNews) -> NameUpdates:
-        keys = {NodeKey(key) for key in wanted.keys}
-        known = {wanted.known[at : at + MARK_BYTES] for at in range(0, len(wanted.known), MARK_BYTES)}
-        news, size = NameUpdates([], 0), 0
-        for number, name in enumerate(wanted.names):
-            for signed in self._names_of(name, asker.key, keys, wanted.is_any)[:NAMES_PER_ANSWER_MAX]:
-                record = signed.encode()
-                if mark_of(record) not in known:
-                    news.records.append((number, record))
-                    size += len(record)
-            news.count = number + 1
-            if size > NEWS_BYTES_MAX:
-                break
-        return news
-
-    async def _meaning(self, asker: Asker, wanted: WantedMeaning) -> Meant:
-        return await for_asker(self._meaning_of, wanted.digits, asker.key)

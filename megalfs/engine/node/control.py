@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from megalfs.config import Settings
-    from megalfs.engine.store.root import Root, RunningNode
+    from megalfs.engine.store.processes import RunningNode
+    from megalfs.engine.store.root import Root
 
 OPTIONS_PATH = "/v1/local/options"
 UNPUBLISHED_PATH = "/v1/local/unpublished"
@@ -81,11 +82,11 @@ def close_unpublished(root: Root) -> None:
     Raises:
         TemporaryError: one of them still runs and did not confirm it.
     """
-    for running in [*root.read_nodes(), *root.read_pulls()]:
+    for running in [*root.processes.read_nodes(), *root.processes.read_pulls()]:
         try:
             post_node(root, running, UNPUBLISHED_PATH)
         except TemporaryError as error:
-            if running in [*root.read_nodes(), *root.read_pulls()]:
+            if running in [*root.processes.read_nodes(), *root.processes.read_pulls()]:
                 raise TemporaryError(
                     f"unpublished, but process {running.owner.pid} may still serve files that it has open: {error}",
                     hint="restart that process",

@@ -12,7 +12,8 @@ from megalfs.errors import NotAuthorisedError, NotFoundError, PolicyError, Tempo
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
-    from megalfs.engine.store.root import Root, RunningNode
+    from megalfs.engine.store.processes import RunningNode
+    from megalfs.engine.store.root import Root
 
 DEFAULT_PORT = 7427
 TIMEOUT_S = 10.0
@@ -27,7 +28,7 @@ def running_node(root: Root) -> RunningNode:
     Raises:
         NotFoundError: there is none.
     """
-    running = root.read_node()
+    running = root.processes.read_node()
     if running is None:
         raise NotFoundError(f"no node runs on {str(root.path)!r}", hint="megalfs node start")
     return running
@@ -35,7 +36,9 @@ def running_node(root: Root) -> RunningNode:
 
 def running_server(root: Root) -> RunningNode:
     """As `running_node`, but a tracker of the root counts if no node runs."""
-    return root.read_node() or next(iter(root.read_trackers()), None) or running_node(root)
+    return (
+        root.processes.read_node() or next(iter(root.processes.read_trackers()), None) or running_node(root)
+    )
 
 
 def own_addresses(root: Root, settings: Settings, running: RunningNode | None = None) -> tuple[HostPort, ...]:
@@ -44,7 +47,7 @@ def own_addresses(root: Root, settings: Settings, running: RunningNode | None = 
 
     if settings.advertise is not None:
         return (settings.advertise,)
-    running = running or root.read_node()
+    running = running or root.processes.read_node()
     listen = settings.listen or HostPort("0.0.0.0", DEFAULT_PORT)  # noqa: S104 - as `node start` listens
     if running is not None:
         listen = HostPort(HostPort.parse(running.listen).host, running.http_port)
@@ -75,12 +78,16 @@ def wake_node(root: Root, *, timeout_s: float = TIMEOUT_S) -> bool:
     """Notifies a root's node that the repository table changed. Returns False if no node manages it."""
     import socket
 
-    running = root.read_node()
+    running = root.processes.read_node()
     if running is None:
         return False
     # The request is built by hand: http.client would take a tenth of the time of a command that writes one line.
     place = HostPort(_host_of(running), running.http_port)
-    words = ["POST /v1/local/p2p/wake HTTP/1.0", f"Host: {place}", f"Authorization: Bearer {root.token()}"]
+    words = [
+        "POST /v1/local/p2p/wake HTTP/1.0",
+        f"Host: {place}",
+        f"Authorization: Bearer {root.identity.token()}",
+    ]
     try:
         with socket.create_connection((place.host, place.port), timeout=timeout_s) as connection:
             connection.sendall("\r\n".join([*words, "", ""]).encode())
@@ -150,7 +157,10 @@ def _request(
     timeout_s: float,
     body: bytes | None = None,
 ) -> dict[str, object]:
-    place, login = HostPort(_host_of(running), running.http_port), {"Authorization": f"Bearer {root.token()}"}
+    place, login = (
+        HostPort(_host_of(running), running.http_port),
+        {"Authorization": f"Bearer {root.identity.token()}"},
+    )
     try:
         return _answered(*_exchange(place, method, path, timeout_s, login, body))
     except OSError as error:

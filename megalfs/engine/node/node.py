@@ -1,7 +1,7 @@
 """The node: one process with a store, an HTTP port, peers, and the swarms it takes part in.
 
 It owns the event loop's long-lived parts and little else. `Peers` manages connections, `swarms.py` manages swarms,
-`engine/pull` runs each pull, and the announcer talks to trackers.
+`ports.py` listens, `engine/pull` runs each pull, and the announcer talks to trackers.
 
 A higher layer extends a node with a service, which has its own routes and starts and stops with the node.
 
@@ -16,8 +16,7 @@ import logging
 import resource
 import secrets
 import socket
-import ssl
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from random import Random
@@ -33,25 +32,24 @@ from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.net import reach, socks
 from megalfs.engine.net.lan import Neighbours
 from megalfs.engine.net.limiter import TierLimits
-from megalfs.engine.net.peer.certificates import ALPN_HTTP, server_context
+from megalfs.engine.net.peer.certificates import server_context
 from megalfs.engine.net.peer.cluster import Cluster, read_secrets
 from megalfs.engine.net.peer.relayed import MEET, answer_meeting
 from megalfs.engine.net.peer.session import Session
-from megalfs.engine.net.sockets import SocketOptions, cannot_listen, reachable_host
+from megalfs.engine.net.sockets import SocketOptions, reachable_host
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.net.web.http import HttpClient
 from megalfs.engine.node.answers import Answers
-from megalfs.engine.node.front_door import FrontDoor, HttpProtocol
 from megalfs.engine.node.http.guard import Guard, read_token_file
-from megalfs.engine.node.https import https_context
+from megalfs.engine.node.name_answers import NameAnswers
+from megalfs.engine.node.ports import HttpServer, Ports
 from megalfs.engine.node.reached import Reached
 from megalfs.engine.node.record_questions import RecordQuestions
 from megalfs.engine.node.referrals import Referrer
 from megalfs.engine.node.relay import WAIT, Relay
 from megalfs.engine.node.watch import Watch
 from megalfs.engine.protocol.messages import Join, PeerAddress, PeerExchange
-from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.places import host_named_by
 from megalfs.engine.protocol.relaying import split_relayed
@@ -65,10 +63,8 @@ from megalfs.engine.swarm.announcer import Announcer
 from megalfs.engine.swarm.driver import SwarmDriver
 from megalfs.engine.swarm.last_answers import LastAnswers, places_of
 from megalfs.engine.swarm.peers import Peers, PeersOptions
-from megalfs.engine.swarm.questions import Meant
 from megalfs.engine.swarm.swarms import Swarms
 from megalfs.errors import (
-    BusyError,
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
@@ -88,21 +84,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-BACKLOG = 512
 ALLOW_AGAIN_S = 30.0
 ASKERS_MAX = 8192  # sessions of a tracker: twice as many as the machines it shows (`keep/core/fleet.py`)
 # A pull checks its reachability only after this delay. Most pulls have ended by then.
 PULL_S = 2.0
-
-
-class HttpServer(Protocol):
-    """Serves the routes of one node. The code that starts the node supplies the factory."""
-
-    async def start(self) -> HttpProtocol:
-        """Starts serving, and returns the protocol factory for connections."""
-
-    async def close(self) -> None:
-        """Ends the requests in progress."""
 
 
 class PeerNode:
@@ -162,20 +147,19 @@ class PeerNode:
             readable=self.readable,
             last_answers=self.last_answers,
         )
+        self.names = NameAnswers(
+            store, settings, self.announcer, own_key=key.public, cluster=self.cluster, readable=self.readable
+        )
+        self.names.serve(self.calls)
         self.neighbours = Neighbours(self.peers.instance.hex())
         self.relay = self._make_relay()
-        self.door = self._make_door()
+        self.ports = Ports(settings, key, store.root.host, peers=self.peers, relay=self.relay)
         self.peers.streams.handlers[MEET] = partial(
-            answer_meeting, take=self.door.take, port=lambda: self.link_port or self.port
+            answer_meeting, take=self.ports.door.take, port=lambda: self.link_port or self.port
         )
         self.reached = self._make_reached()
         self.services = [make(self) for make in services]
         self.peer_listeners: dict[ManifestId, Callable[[Sequence[PeerAddress]], None]] = {}
-        self._unmark: list[Callable[[], None]] = []
-        self._make_http: HttpServerFactory | None = None
-        self._http: HttpServer | None = None
-        self._starting: asyncio.Task[HttpProtocol] | None = None
-        self._secure: ssl.SSLContext | None = None
         self._tasks = Tasks()
         self.started_at = self._loop.time()
 
@@ -192,10 +176,6 @@ class PeerNode:
             absence=self.absence,
             found_for=lambda key: self.found if self.cluster.has(key) else None,
             hashed=self.hashed,
-            names_of=lambda name, asker, keys, is_any: self.names_of(
-                name, asker=asker, keys=keys, is_any=is_any
-            ),
-            meaning_of=self.meaning_of,
             may_read=self.may_read,
             readers_of=self.readers_of,
         )
@@ -230,7 +210,7 @@ class PeerNode:
     def _make_guard(self) -> Guard:
         settings = self.settings
         return Guard(
-            self.store.root.token(),
+            self.store.root.identity.token(),
             settings.advertise.host if settings.advertise else "",
             settings.allow_keys,
             is_ours=self.cluster.has,
@@ -238,19 +218,11 @@ class PeerNode:
             host_names=settings.host_names,
         )
 
-    def _make_door(self) -> FrontDoor:
-        return FrontDoor(
-            node=self.peers.accept,
-            lane=self.peers.accept_lane,
-            http=self._http_protocol,
-            https=self._https_context,
-            node_http=lambda: server_context(self.key, ALPN_HTTP),
-            relay=self.relay,
-        )
-
     def _make_reached(self) -> Reached:
         reached = Reached(
-            self.peers, port=lambda: 0 if socks.server() else self.link_port or self.port, take=self.door.take
+            self.peers,
+            port=lambda: 0 if socks.server() else self.link_port or self.port,
+            take=self.ports.door.take,
         )
         reached.candidates.append(self._relays)
         reached.listeners.append(self._moved)
@@ -287,20 +259,14 @@ class PeerNode:
         Raises:
             BusyError: the port is taken. See `cannot_listen` for other errors.
         """
-        self._make_http = http
-        if self.settings.tls_cert:
-            await self._https_context()
         listen = socks.listen_at(listen)
-        if opened is not None and socks.is_used_for(opened.getsockname()[0]):
-            socks.direct("a socket that listens beyond loopback")
-        sock = opened or _listen(listen, ports)
+        sock = await self.ports.open(listen, http=partial(http, self), ports=ports, opened=opened)
         self.host, self.port = sock.getsockname()[:2]
         self.peers.host, self.peers.port = self.host, 0 if socks.server() else self.port
-        self._unmark.append(reach.listening(self.port))
         if answers_at_once or self.services:
-            await self._http_protocol()
+            await self.ports.http_protocol()
             server_context(self.key)  # cached, so that the first session does not wait for it
-        self._answer_at(sock, "" if opened else listen.host)
+        self.ports.answer_at(sock, "" if opened else listen.host)
         for service in self.services:
             await service.start()
         self.peers.start()
@@ -443,43 +409,6 @@ class PeerNode:
             return TemporaryError(f"no {what} here yet: its file changed and is being checked")
         return NotFoundError(f"no {what} here")
 
-    def listen_too(self, listen: HostPort, *, flag: str) -> HostPort:
-        """Serves the same protocols on another port, and returns its address.
-
-        Raises:
-            BusyError: the port is taken. See `cannot_listen` for other errors.
-        """
-        sock = _listen(listen, None, flag=flag)
-        opened = HostPort(*sock.getsockname()[:2])
-        if socks.server():
-            # An onion service may forward to this port. Its clients come from loopback, but are untrusted.
-            self.door.for_guests.add(sock)
-        self._answer_at(sock, listen.host)
-        self._unmark.append(reach.listening(opened.port))
-        return opened
-
-    def _answer_at(self, sock: socket.socket, host: str) -> None:
-        """Accepts on a socket. If `host` is the wildcard, also listens on that port for IPv6-only clients."""
-        self.door.listen(sock)
-        if host == "0.0.0.0" and (also := _listen_ipv6(sock.getsockname()[1])) is not None:  # noqa: S104 - compared
-            self.door.listen(also)
-
-    async def _http_protocol(self) -> HttpProtocol:
-        """Returns the protocol factory for HTTP connections. Starts the server on first use."""
-        if self._starting is None:
-            self._starting = asyncio.create_task(self._start_http())
-        return await asyncio.shield(self._starting)
-
-    async def _start_http(self) -> HttpProtocol:
-        assert self._make_http is not None
-        self._http = await self._make_http(self)
-        return await self._http.start()
-
-    async def _https_context(self) -> ssl.SSLContext:
-        if self._secure is None:
-            self._secure = await asyncio.to_thread(https_context, self.settings, self.store.root.host)
-        return self._secure
-
     async def close(self) -> None:
         """Stops answering, ends every swarm and session; what is being sent right now is cut off."""
         self.is_draining = True
@@ -493,60 +422,11 @@ class PeerNode:
         self.swarms.close()
         await self.peers.close()
         await self.relay.close()
-        await self.door.close()
-        while self._unmark:  # a second call must not remove the mark of the port's next owner
-            self._unmark.pop()()
-        if self._starting is not None:
-            await asyncio.gather(self._starting, return_exceptions=True)
-        if self._http is not None:
-            await self._http.close()
-        await self.door.abort_http()
+        await self.ports.close()
         if self._repos is not None:
             self._repos.close()
 
-    # --- names -----------------------------------------------------------------------------------------
-
-    def names_of(
-        self,
-        name: str,
-        *,
-        asker: NodeKey | None,
-        keys: Set[NodeKey] = frozenset(),
-        is_any: bool = False,
-    ) -> list[SignedName]:
-        """Returns this node's own record of a name, and the records of trusted keys. Blocks.
-
-        Args:
-            asker: gets only records of blobs that it may read.
-            keys: also return the records of these keys that were announced to this tracker.
-            is_any: also return some announced records of any other key.
-        """
-        own = {self.key.public, *self.settings.trusted_keys}
-        local = [signed for key in sorted(own) if (signed := self.store.name(key, name)) is not None]
-        if not self.cluster.has(asker):
-            local = self.announcer.shareable(local)
-        announced = (
-            self.announcer.names(name, keys=keys, is_any=is_any, asker=asker) if keys or is_any else []
-        )
-        stored = {signed.key: signed.record.seq for signed in local}
-        newer = [signed for signed in announced if signed.record.seq > stored.get(signed.key, -1)]
-        newer.sort(key=lambda signed: signed.record.seq)  # a name may be in the public and the private table
-        found = {signed.key: signed for signed in local + newer}.values()
-        return [signed for signed in found if self.may_read(asker, signed.record.oid)]
-
-    def meaning_of(self, digits: str, asker: NodeKey | None) -> Meant:
-        """Returns the blob whose oid starts with `digits`, and its local file name. Blocks.
-
-        Raises:
-            NotFoundError: no blob that `asker` may read matches, or several do.
-        """
-        found = self.readable(asker, self.store.index.oids(digits.lower()))
-        blob = self.store.find(found[0]) if len(found) == 1 else None
-        if blob is None:
-            raise NotFoundError(f"{len(found) or 'no'} blobs begin with {digits} here")
-        paths = [*blob.directories, *(place.path for place in blob.places)]
-        name = paths[0].name if paths else str(blob.oid)
-        return Meant(str(blob.oid), name, "tree" if blob.directories else "blob")
+    # --- addresses -------------------------------------------------------------------------------------
 
     def own_addresses(self) -> tuple[HostPort, ...]:
         """This node's known addresses, nearest first. Empty before it listens."""
@@ -620,48 +500,6 @@ def _cluster_of(own: NodeKey, settings: Settings) -> Cluster:
     with suppress(NotAuthorisedError):  # a user of a cluster machine is not a cluster member
         known = read_secrets(settings.cluster_secret)
     return Cluster(own, known, trusted=settings.trusted_keys)
-
-
-def _listen(listen: HostPort, ports: range | None, *, flag: str = "--listen") -> socket.socket:
-    """A listening socket on a named port, or on the first free one of a range."""
-    family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
-    for port in [*ports, 0] if ports is not None else [listen.port]:
-        sock = socket.socket(family, socket.SOCK_STREAM)
-        if port:
-            # Not for port 0: two processes that ask at once may be given one port, and the second cannot listen.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if family == socket.AF_INET6 and listen.host == "::":
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        try:
-            sock.bind((listen.host, port))
-            sock.listen(BACKLOG)
-        except (OSError, UnicodeError) as error:  # UnicodeError: IDNA cannot encode the host name
-            sock.close()
-            if ports is None or port == 0:
-                raise cannot_listen(listen, error, flag=flag) from error
-            continue
-        # Accepted connections inherit the option. Without it, they would block the port for a minute after their end.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.setblocking(False)
-        return sock
-    raise BusyError(f"no free port on {listen.host}")
-
-
-def _listen_ipv6(port: int) -> socket.socket | None:
-    """Listens on the same port for IPv6-only clients. Returns None if this machine has no IPv6."""
-    with suppress(OSError):
-        sock = socket.socket(socket.AF_INET6, socket.SOCK_STREAM)
-        try:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            sock.bind(("::", port))
-            sock.listen(BACKLOG)
-            sock.setblocking(False)
-        except OSError:
-            sock.close()
-            raise
-        return sock
-    return None
 
 
 class Service(Protocol):

@@ -64,7 +64,7 @@ class Audience(Struct):
             places = [place for start in (typed, path, real) for place in (start, *start.parents)]
             found = next((place for place in places if repos.access.readers(place)), path)
             return cls(store, found, repos, repos.access.readers(found))
-        listed = {store.root.public_key(), *readers} if readers else ()
+        listed = {store.root.identity.public_key(), *readers} if readers else ()
         links = {old for old, new in linked.items() if new == real} - {typed, path}
         others = sorted(link for link in links if _is_retargeted(store, repos, link))
         for place in {typed, path, real, *links.difference(others)}:

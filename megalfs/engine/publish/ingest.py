@@ -234,8 +234,8 @@ def _known(store: Store, path: Path, profile: Profile | None, *, has_sidecars: b
     if blob is None or not blob.is_held:
         return None
     for manifest_id in blob.manifests if profile is not None else blob.manifests[:1]:
-        known = store.index.manifest(manifest_id)
-        is_logged = not has_sidecars and store.index.small_manifest(manifest_id) is not None
+        known = store.index.manifests.get(manifest_id)
+        is_logged = not has_sidecars and store.index.manifests.small(manifest_id) is not None
         if known is None or not (is_logged or store.sidecars.has_manifest(known.id, blob.oid)):
             continue
         if profile is not None and store.load_manifest(known.id, blob.oid).profile != profile.id:
@@ -250,23 +250,23 @@ class Signer:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._public = store.root.public_key()
+        self._public = store.root.identity.public_key()
         self._key: SigningKey | None = None
 
     def sign(self, manifest_id: ManifestId, oid: Oid) -> None:
         """Adds the signature, unless it is there."""
         index, sidecars = self._store.index, self._store.sidecars
-        small = index.small_manifest(manifest_id)
+        small = index.manifests.small(manifest_id)
         if small is not None and not small[0]:
             with index.change(oid):
-                index.sign_small(manifest_id)
+                index.manifests.sign_small(manifest_id)
         if small is not None and not sidecars.has_manifest(manifest_id, oid):
             return
         if any(signature.key == self._public for signature in sidecars.signatures(manifest_id, oid)):
             return
         from megalfs.engine.protocol.signing import sign_manifest
 
-        self._key = self._key or self._store.root.load_or_create_key()
+        self._key = self._key or self._store.root.identity.load_or_create_key()
         sidecars.add_signatures(manifest_id, oid, [sign_manifest(self._key, manifest_id)])
 
 

@@ -195,7 +195,7 @@ async def _heard(
     name: str, store: Store, names: Names, *, is_polling: bool, has_fallback: bool
 ) -> list[SignedName]:
     """The acceptable records from the store and from other sources. Raises like `newest` if there are none."""
-    own = store.root.public_key()
+    own = store.root.identity.public_key()
     found = [
         record
         for record in await asyncio.to_thread(store.names, name)

@@ -38,7 +38,8 @@ from megalfs.engine.disk.target import check_target
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.protocol.signing import SIGNATURES_MAX, format_signatures, parse_signatures, sign_manifest
 from megalfs.engine.store.batches import FILES_MAX
-from megalfs.engine.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
+from megalfs.engine.store.index import PLACES_AT_ONCE, Blob, Index, Place
+from megalfs.engine.store.index_manifests import KnownManifest
 from megalfs.engine.store.open_blob import OpenBlob
 from megalfs.engine.store.path_marks import is_found, note_found
 from megalfs.engine.store.record_log import LOGGED_BYTES_MAX
@@ -132,7 +133,7 @@ class Store:
     def close(self) -> None:
         """Closes the index. All changes then survive a power cut."""
         sync_noted()
-        self.index.close()
+        self.index.file.close()
 
     def __enter__(self) -> Self:
         return self
@@ -145,11 +146,11 @@ class Store:
         """Which blob has which chunk."""
         from megalfs.engine.store.known_chunks import KnownChunks
 
-        return KnownChunks(self.index.held_manifests, self._each_encoded)
+        return KnownChunks(self.index.manifests.held, self._each_encoded)
 
     def version(self) -> tuple[int, int, int]:
         """A value that changes when this or another process changes what the store holds."""
-        return self.index.version()
+        return self.index.file.version()
 
     # Blobs and their files.
 
@@ -440,7 +441,7 @@ class Store:
         with self._changing(oid):
             self.add_place(place, oid)
             if known is not None:
-                self.index.put_manifest(known)
+                self.index.manifests.put(known)
                 self._needs_sidecar.add(oid)
             blob = self.index.blob(oid, only=place.path)
         assert blob is not None
@@ -511,7 +512,7 @@ class Store:
         if blob is None:
             self.sidecars.drop_blob(oid)
         else:
-            computed = [known for known in self.index.manifests(oid) if known.is_computed]
+            computed = [known for known in self.index.manifests.of(oid) if known.is_computed]
             self.sidecars.write_blob(blob, computed)
 
     def withdraw(self, oid: Oid, path: Path | None = None) -> None:
@@ -659,7 +660,7 @@ class Store:
 
     def manifests(self, oid: Oid) -> list[ManifestId]:
         """The unrefuted manifests of a blob, locally computed ones first."""
-        return [known.id for known in self.index.manifests(oid) if not known.is_refuted]
+        return [known.id for known in self.index.manifests.of(oid) if not known.is_refuted]
 
     def load_manifest(self, manifest_id: ManifestId, oid: Oid) -> Manifest:
         """A decoded manifest; the last few stay in memory.
@@ -691,15 +692,15 @@ class Store:
         try:
             return Manifest.decode(self.encoded_manifest(manifest_id, oid), oid=oid)
         except NotFoundError:
-            is_small = self.index.small_manifest(manifest_id) is not None  # it returns with its file
-            if not is_small and any(each.id == manifest_id for each in self.index.manifests(oid)):
+            is_small = self.index.manifests.small(manifest_id) is not None  # it returns with its file
+            if not is_small and any(each.id == manifest_id for each in self.index.manifests.of(oid)):
                 with self._noting(oid):
-                    self.index.drop_manifest(manifest_id)
+                    self.index.manifests.drop(manifest_id)
             raise
 
     def encoded_manifest(self, manifest_id: ManifestId, oid: Oid) -> bytes:
         """The bytes of a manifest, to be sent on."""
-        small = self.index.small_manifest(manifest_id)
+        small = self.index.manifests.small(manifest_id)
         if small is not None:
             for encoded in [small[2]] if small[2] else self._derived_manifests(oid):
                 if hashlib.sha256(encoded).digest() == manifest_id.raw:
@@ -710,7 +711,7 @@ class Store:
         """As `encoded_manifest`, for thousands. Those that cannot be read are left out."""
         for start in range(0, len(wanted), READ_AT_ONCE):
             some = wanted[start : start + READ_AT_ONCE]
-            logged = self.index.logged_manifests(manifest_id for manifest_id, _ in some)
+            logged = self.index.manifests.logged(manifest_id for manifest_id, _ in some)
             for manifest_id, oid in some:
                 encoded = logged.get(manifest_id.raw, b"")
                 is_right = hashlib.sha256(encoded).digest() == manifest_id.raw
@@ -729,20 +730,20 @@ class Store:
 
     def signatures(self, manifest_id: ManifestId, oid: Oid) -> tuple[ManifestSignature, ...]:
         """The signatures of a manifest, not checked."""
-        is_signed, others, _ = self.index.small_manifest(manifest_id) or (False, "", b"")
-        key = self.root.load_key() if is_signed else None
+        is_signed, others, _ = self.index.manifests.small(manifest_id) or (False, "", b"")
+        key = self.root.identity.load_key() if is_signed else None
         own = [] if key is None else [sign_manifest(key, manifest_id)]
         return _one_per_key(*own, *self.sidecars.signatures(manifest_id, oid), *parse_signatures(others))
 
     def add_manifest(self, manifest: Manifest, signatures: Iterable[ManifestSignature] = ()) -> bool:
         """Stores a manifest from another node. False if it was refuted here before."""
-        known = self.index.manifest(manifest.id)
+        known = self.index.manifests.get(manifest.id)
         if known is not None and known.is_refuted:
             return False
         self.sidecars.write_manifest(manifest.id, manifest.oid, manifest.encode())
         self.sidecars.add_signatures(manifest.id, manifest.oid, signatures)
         with self._changing(manifest.oid):
-            self.index.put_manifest(KnownManifest(manifest.id, manifest.oid, manifest.chunk_count))
+            self.index.manifests.put(KnownManifest(manifest.id, manifest.oid, manifest.chunk_count))
         return True
 
     def note_manifest(self, manifest: Manifest) -> None:
@@ -751,13 +752,13 @@ class Store:
             self.add_manifest(manifest)
             return
         with self._changing(manifest.oid):
-            self.index.put_noted(
+            self.index.manifests.put_noted(
                 KnownManifest(manifest.id, manifest.oid, manifest.chunk_count), manifest.encode()
             )
 
     def is_refuted(self, manifest_id: ManifestId) -> bool:
         """Whether this manifest was proven wrong."""
-        known = self.index.manifest(manifest_id)
+        known = self.index.manifests.get(manifest_id)
         return known is not None and known.is_refuted
 
     def refute(self, manifest_id: ManifestId, oid: Oid) -> None:
@@ -766,8 +767,8 @@ class Store:
         with self._lock:
             self._manifests.pop(manifest_id, None)
         with self._changing(oid):
-            self.index.drop_noted(manifest_id)
-            self.index.put_manifest(KnownManifest(manifest_id, oid, 0, is_refuted=True))
+            self.index.manifests.drop_noted(manifest_id)
+            self.index.manifests.put(KnownManifest(manifest_id, oid, 0, is_refuted=True))
 
     # Names.
 
@@ -786,17 +787,17 @@ class Store:
             check_successor(known, signed)
             if known != signed:
                 self.sidecars.write_name(key.raw, name, signed.encode())
-                self.index.put_name(key.raw, name, signed.record.seq, signed.encode())
+                self.index.names.put(key.raw, name, signed.record.seq, signed.encode())
                 remember_name(self.root, signed)
 
     def name(self, key: NodeKey, name: str) -> SignedName | None:
         """The newest record seen of a name; it may be expired."""
-        found = self.index.name(key.raw, name)
+        found = self.index.names.get(key.raw, name)
         return None if found is None else _read_name(found[1])
 
     def names(self, name: str | None = None) -> list[SignedName]:
         """Every name record kept here, or those of one name."""
-        records = self.index.names() if name is None else self.index.records_of(name)
+        records = self.index.names.all() if name is None else self.index.names.records_of(name)
         return [_read_name(record) for record in records]
 
     def read_bytes(
@@ -833,7 +834,7 @@ class Store:
         """Throws the index away and builds it from the sidecars; returns how many blobs it has."""
         with suppress(MegalfsError, OSError), self._changing(*self.sidecars.emptied()):
             self.index.complete_log()
-        self.index.rebuild()
+        self.index.file.rebuild()
         return self.count()
 
     def write_all_sidecars(self) -> None:
@@ -847,12 +848,12 @@ class Store:
     def _write_sidecars(self, oid: Oid) -> None:
         with self._changing(oid):
             self._needs_sidecar.add(oid)
-            for known in self.index.manifests(oid):
-                if self.index.small_manifest(known.id) is not None:
+            for known in self.index.manifests.of(oid):
+                if self.index.manifests.small(known.id) is not None:
                     with suppress(NotFoundError):  # its file is gone
                         self.sidecars.write_manifest(known.id, oid, self.encoded_manifest(known.id, oid))
                         self.sidecars.add_signatures(known.id, oid, self.signatures(known.id, oid))
-                        self.index.put_manifest(known)
+                        self.index.manifests.put(known)
 
     def _rebuild(self, index: Index) -> None:
         from megalfs.engine.store.sidecars import fill_index

@@ -21,7 +21,7 @@ def borrow_records(source: Root, target: Root) -> None:
     The access rules come first, and an error ends the copying, so private files stay private.
     """
     with suppress(OSError, MegalfsError):
-        if source.load_key() is not None:  # a symlink, so that a killed pull leaves no secret behind
+        if source.identity.load_key() is not None:  # a symlink, so that a killed pull leaves no secret behind
             (target.host / "key.pem").symlink_to(source.host / "key.pem")
     with suppress(OSError):
         with suppress(FileNotFoundError):

@@ -142,7 +142,7 @@ class ChunkFinder:
 
     def _is_true(self, blob: Blob, manifest_id: ManifestId, extent: tuple[int, int], digest: bytes) -> bool:
         """Whether the chunk has this SHA-256. Hashes it now, unless this machine computed the manifest."""
-        known = self._store.index.manifest(manifest_id)
+        known = self._store.index.manifests.get(manifest_id)
         if known is not None and known.is_computed:
             return True
         buffer = bytearray(extent[1])

@@ -124,9 +124,9 @@ def tree_of(store: Store, blob: Blob) -> Tree | None:
 def is_published_here(store: Store, oid: Oid) -> bool:
     """Whether this root's key, or an earlier one, has signed a manifest of the blob."""
     signers = {by.key for each in store.manifests(oid) for by in store.signatures(each, oid)}
-    if not signers or (key := store.root.load_key()) is None:
+    if not signers or (key := store.root.identity.load_key()) is None:
         return False
-    return key.public in signers or not signers.isdisjoint(store.root.earlier_keys())
+    return key.public in signers or not signers.isdisjoint(store.root.identity.earlier_keys())
 
 
 def without_evicted(store: Store, blob: Blob) -> Blob:

@@ -40,7 +40,7 @@ def sign_name(
         is_withdrawn: withdraw the name, by a record that is already expired.
         send: gets the record first. If it raises, nothing changes here, and the command can be repeated.
     """
-    private = store.root.load_or_create_key()
+    private = store.root.identity.load_or_create_key()
     known = store.name(private.public, meaning.name)
     now_s = int(time.time())  # noqa: TID251 - a record's dates are read on other machines
     if known is not None and known.record.seq > now_s + CLOCK_S:
@@ -95,7 +95,7 @@ def is_published(store: Store, name: str) -> bool:
         parse_name(name)
     except UsageError:
         return False
-    known = store.name(store.root.public_key(), name)
+    known = store.name(store.root.identity.public_key(), name)
     return known is not None and not known.record.is_withdrawn
 
 
@@ -105,7 +105,7 @@ def published_record(store: Store, name: str) -> NameRecord:
     Raises:
         NotFoundError: there is none, or it is withdrawn.
     """
-    known = store.name(store.root.public_key(), name)
+    known = store.name(store.root.identity.public_key(), name)
     if known is None or known.record.is_withdrawn:
         raise NotFoundError(
             f"the name '{escape_for_terminal(name)}' is not published here", hint="megalfs ls"

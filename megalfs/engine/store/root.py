@@ -26,13 +26,8 @@ machine that created the root, so that process records stay comparable.
 from __future__ import annotations
 
 import atexit
-import base64
-import fcntl
 import os
-import re
 import stat
-import threading
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
@@ -42,63 +37,39 @@ from msgspec import Struct
 from megalfs.config import ANOTHER_ROOT
 from megalfs.engine.disk.files import (
     DISK_FAILURES,
-    Json,
     call_libc,
     is_network_file_system,
     leave_to_owner,
     map_os_errors,
     mapped_error,
     nonce,
-    overwrite_json,
     read_json,
     real_path,
-    unlock,
     write_atomic,
     write_json,
     write_new,
 )
 from megalfs.engine.disk.owner import Owner, machine_id
+from megalfs.engine.store.identity import MOVED, Identity
+from megalfs.engine.store.processes import Processes, is_in_use
 from megalfs.errors import (
-    BusyError,
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
     PolicyError,
-    SpaceError,
     StoreError,
-    UsageError,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from megalfs.engine.formats.ids import Oid
-    from megalfs.engine.protocol.node_key import NodeKey
-    from megalfs.engine.protocol.signing import SigningKey
 
 ROOT_VERSION = 1
 _LOCAL_BASES = ("/var/tmp", "/tmp")  # noqa: S108 - owner and mode of what is made there are checked
-MOVED = "moved"  # this file exists until we have checked whether another machine has the same key
-LOCK = "node.lock"
 _HOST_LINK = "host"  # in a local directory: a symlink whose text says which host of which root uses it
 PROBE_BYTES = 64 << 10
 REPOS_NAME = "repos.sqlite"  # in the host's directory; see repos.py
-KEY_BYTES = 32
-TOKEN_BYTES = 32
-# An Ed25519 key in PKCS#8 is this prefix plus the 32-byte seed (RFC 8410). So openssl reads key.pem, and we need no
-# library to write it.
-_PKCS8_PREFIX = bytes.fromhex("302e020100300506032b657004220420")
-_PEM = re.compile(r"-----BEGIN PRIVATE KEY-----\s+([A-Za-z0-9+/=\s]+)-----END PRIVATE KEY-----\s*\Z")
-
-
-class RunningNode(Struct, frozen=True):
-    """The node that runs on a root, as `node.json` tells other processes."""
-
-    owner: Owner
-    http_port: int
-    quic_port: int
-    listen: str
-    reached: tuple[str, ...] = ()  # addresses at which peers have reached it, nearest first
 
 
 class Root(Struct, frozen=True):
@@ -248,6 +219,18 @@ class Root(Struct, frozen=True):
         """The SQLite file."""
         return self.local / "index.sqlite"
 
+    @property
+    def identity(self) -> Identity:
+        """This host's key and token."""
+        return Identity(self.host, is_read_only=lambda: self.is_read_only)
+
+    @property
+    def processes(self) -> Processes:
+        """The node, pulls and trackers that run on this host."""
+        return Processes(
+            self.host, self.machine, is_shared=self.is_shared, is_read_only=lambda: self.is_read_only
+        )
+
     def has_blob_at(self, path: Path) -> bool:
         """Whether a file is in `blobs`. Behind a symlink, the index may have either path of that directory."""
         return len(path.name) == 64 and (path.parent == self.blobs or path.parent == real_path(self.blobs))
@@ -271,231 +254,6 @@ class Root(Struct, frozen=True):
                 raise StoreError(f"the root {str(self.path)!r} is gone")
             if not os.access(self.host, os.W_OK):
                 raise StoreError(f"the root {str(self.path)!r} cannot be written")
-
-    # The key, and the token of local programs.
-
-    def load_key(self) -> SigningKey | None:
-        """The key of this host, or None before `create_key`.
-
-        Raises:
-            PolicyError: others can read the file.
-            StoreError: it does not hold an Ed25519 key.
-        """
-        path = self.host / "key.pem"
-        with map_os_errors(f"cannot read the key {str(path)!r}"):
-            try:
-                text = path.read_text(encoding="ascii", errors="replace")
-            except FileNotFoundError:
-                return None
-            _check_private(path)
-        return _key_of(_seed_of(text, path))
-
-    def create_key(self) -> SigningKey:
-        """Makes the key of this host.
-
-        Raises:
-            BusyError: there is one already; a key is never replaced.
-        """
-        path = self.host / "key.pem"
-        seed = os.urandom(KEY_BYTES)
-        body = base64.b64encode(_PKCS8_PREFIX + seed).decode()
-        pem = f"-----BEGIN PRIVATE KEY-----\n{body}\n-----END PRIVATE KEY-----\n".encode()
-        with map_os_errors(f"cannot write the key {str(path)!r}"):
-            if not write_new(path, pem):
-                raise BusyError(f"there is a key already: {str(path)!r}", hint="megalfs auth show prints it")
-        return _key_of(seed)
-
-    def load_or_create_key(self) -> SigningKey:
-        """The key of this host, made when there is none; two processes at once get the same one."""
-        key = self.load_key()
-        if key is None:
-            with suppress(BusyError):
-                return self.create_key()
-            key = self.load_key()
-        assert key is not None
-        return key
-
-    def public_key(self) -> NodeKey:
-        """This host's public key. The key is created if missing; later calls read it without cryptography."""
-        from megalfs.engine.protocol.node_key import NodeKey
-
-        path = self.host / "key.pub"
-        with suppress(OSError, UnicodeDecodeError, UsageError):
-            secret = (self.host / "key.pem").stat()  # a restored key keeps its mtime
-            if path.stat().st_mtime_ns >= max(secret.st_mtime_ns, secret.st_ctime_ns):
-                return NodeKey.parse(path.read_text(encoding="ascii").strip())
-        public = self.load_or_create_key().public
-        if self.is_read_only:
-            return public
-        with suppress(OSError):  # it is only a cache, and the disk may be full
-            write_atomic(path, f"{public}\n".encode("ascii"))
-        return public
-
-    def token(self) -> str:
-        """The secret that local programs send to the node (64 hex digits), made on first use."""
-        path = self.host / "token"
-        with map_os_errors(f"cannot use the token {str(path)!r}"):
-            if not path.exists():
-                write_new(path, os.urandom(TOKEN_BYTES).hex().encode() + b"\n")
-            _check_private(path)
-            token = path.read_text(encoding="ascii", errors="replace").strip()
-        if not re.fullmatch(r"[0-9a-f]{64}", token):
-            raise StoreError(
-                f"damaged token file: {str(path)!r}", hint="delete it; the next start makes a new one"
-            )
-        return token
-
-    # A root that moved to another machine.
-
-    @property
-    def has_moved(self) -> bool:
-        """Whether another machine may have the same key: the root was taken over and not checked since."""
-        return (self.host / MOVED).exists()
-
-    def keep_key(self) -> None:
-        """Records that no other machine has this key."""
-        (self.host / MOVED).unlink(missing_ok=True)
-
-    def renew_key(self) -> SigningKey:
-        """Creates a new key for this host. The old key file is kept, with the current time in its name."""
-        path = self.host / "key.pem"
-        with map_os_errors(f"cannot replace the key {str(path)!r}"):
-            if path.exists():
-                path.replace(path.with_name(f"key-{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}.pem"))
-            (self.host / "key.pub").unlink(missing_ok=True)
-            self.keep_key()
-        return self.create_key()
-
-    def earlier_keys(self) -> set[NodeKey]:
-        """The keys that `renew_key` has replaced."""
-        keys = set()
-        for path in self.host.glob("key-*.pem"):
-            with suppress(OSError, ValueError, StoreError):
-                keys.add(_key_of(_seed_of(path.read_text(encoding="ascii"), path)).public)
-        return keys
-
-    # The running node.
-
-    def write_node(
-        self, *, listen: str, http_port: int, quic_port: int = 0, reached: tuple[str, ...] = ()
-    ) -> None:
-        """Tells other processes where this one listens, and where others reach it.
-
-        Raises:
-            BusyError: another live process runs a node on this root.
-        """
-        with _recording:
-            running = self.read_node()
-            if running is not None and running.owner != self.owner():
-                raise BusyError(
-                    f"a node runs on this root already (pid {running.owner.pid})", hint="megalfs node stop"
-                )
-            if not self.is_shared and not _hold(self.host):
-                raise BusyError(
-                    "a node of another container runs on this root already", hint="stop that first"
-                )
-            path = self._node if running is None or running.listen == listen else self._further_node(listen)
-            record = self._record(listen, http_port, quic_port, reached)
-            try:
-                _write_record(path, record)
-            except SpaceError as error:
-                try:
-                    if not path.exists():
-                        self._spare.replace(path)
-                    overwrite_json(path, record)
-                except OSError:
-                    raise error from None
-
-    def _record(
-        self, listen: str, http_port: int, quic_port: int = 0, reached: tuple[str, ...] = ()
-    ) -> dict[str, Json]:
-        ports: dict[str, Json] = {"listen": listen, "http_port": http_port, "quic_port": quic_port}
-        return {"owner": self.owner().to_json(), **ports, "reached": list(reached)}
-
-    def write_pull(self, *, listen: str, http_port: int) -> Path:
-        """Records where other processes can query this pull's progress. The file is removed when it ends."""
-        path = self.host / f"pull-{os.getpid()}.json"
-        _write_record(path, self._record(listen, http_port))
-        return path
-
-    def read_pulls(self) -> list[RunningNode]:
-        """The pulls that run on this root. Records of killed pulls are removed."""
-        return self._read_all("pull-*.json")
-
-    def write_tracker(self, *, listen: str, http_port: int) -> Path:
-        """As `write_pull`, for a tracker. Several may run beside the node."""
-        path = self.host / f"tracker-{os.getpid()}.json"
-        _write_record(path, self._record(listen, http_port))
-        return path
-
-    def read_trackers(self) -> list[RunningNode]:
-        """The trackers that run on this root."""
-        return self._read_all("tracker-*.json")
-
-    def _read_all(self, pattern: str) -> list[RunningNode]:
-        found = []
-        for path in sorted(self.host.glob(pattern)):
-            running = self._read_running(path)
-            if running is not None:
-                found.append(running)
-            elif not self.is_read_only:
-                path.unlink(missing_ok=True)
-        return found
-
-    def read_node(self) -> RunningNode | None:
-        """The node that runs on this root, or None. The record of a killed node is ignored."""
-        return self._read_running(self._node)
-
-    def read_nodes(self) -> list[RunningNode]:
-        """As `read_node`, followed by the further nodes that its process runs on this root."""
-        with _recording:
-            return list(filter(None, [self.read_node(), *self._read_all("node-*.json")]))
-
-    def _read_running(self, path: Path) -> RunningNode | None:
-        document = read_json(path)
-        if document is None:
-            return None
-        owner = Owner.from_json(document.get("owner"))
-        listen, http, quic = (document.get(name) for name in ("listen", "http_port", "quic_port"))
-        if owner is None or not (isinstance(listen, str) and isinstance(http, int) and isinstance(quic, int)):
-            return None
-        reached = document.get("reached")
-        elsewhere = tuple(map(str, reached)) if isinstance(reached, list) else ()
-        return RunningNode(owner, http, quic, listen, elsewhere) if owner.is_alive(self.owner()) else None
-
-    def clear_node(self, listen: str | None = None) -> None:
-        """Forgets this process's node at `listen`, or the one in `node.json`. The process's next node replaces it."""
-        with _recording:
-            own = [each.listen for each in self.read_nodes() if each.owner == self.owner()]
-            if own and listen not in {None, own[0]}:
-                self._further_node(str(listen)).unlink(missing_ok=True)
-            elif len(own) > 1:
-                self._further_node(own[1]).replace(self._node)
-            else:
-                if own:
-                    try:
-                        self._node.replace(self._spare)
-                    except OSError:  # a full directory may take no new name
-                        self._node.unlink(missing_ok=True)
-                if (lock := _held.pop(self.host, None)) is not None:
-                    unlock(lock)
-                    os.close(lock)
-
-    def _further_node(self, listen: str) -> Path:
-        return self.host / f"node-{os.getpid()}-{listen.encode().hex()}.json"
-
-    @property
-    def _node(self) -> Path:
-        return self.host / "node.json"
-
-    @property
-    def _spare(self) -> Path:
-        return self.host / "node.spare"
-
-
-def _write_record(path: Path, record: dict[str, Json]) -> None:
-    with map_os_errors(f"cannot write {str(path)!r}"):
-        write_json(path, record)
 
 
 def is_root(directory: Path) -> bool:
@@ -529,7 +287,7 @@ def _take_over(path: Path, maker: str, machine: str) -> str:
     """
     if not os.access(path, os.W_OK):
         return machine
-    if _is_in_use(path):
+    if is_in_use(path):
         return maker
     marker, beside = path / "root.json", path / f".root.json.{nonce()}.tmp"
     made = marker.stat()
@@ -540,50 +298,6 @@ def _take_over(path: Path, maker: str, machine: str) -> str:
     if (path / "key.pem").exists():
         (path / MOVED).touch(mode=0o600)
     return machine
-
-
-def _is_in_use(path: Path) -> bool:
-    """Whether a node with another machine id runs on a root, as far as this process can tell."""
-    document = read_json(path / "node.json")
-    owner = None if document is None else Owner.from_json(document.get("owner"))
-    if owner is None:
-        return False
-    here = Owner.here(owner.machine)
-    if owner.boot != here.boot:  # it ran before this boot, or on the disk's previous machine
-        return False
-    if owner.pid_namespace == here.pid_namespace:
-        return owner.is_alive(here) is True
-    lock = path / LOCK
-    return not lock.exists() or not _hold(path, tries=True)
-
-
-_recording = threading.RLock()  # the nodes of one process run in separate threads
-_held: dict[Path, int] = {}  # the locks that this process holds
-
-
-def _hold(host: Path, *, tries: bool = False) -> bool:
-    """Locks a root for this process's node. False if another process has the lock. Only for local disks.
-
-    Args:
-        tries: only test whether the lock is free.
-    """
-    if host in _held:
-        return True
-    fd = os.open(host / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(fd)
-        return False
-    except OSError:  # a file system without locks
-        os.close(fd)
-        return True
-    if tries:
-        unlock(fd)
-        os.close(fd)
-    else:
-        _held[host] = fd
-    return True
 
 
 def _make(path: Path, machine: str) -> str:
@@ -678,23 +392,3 @@ def _make_private(directory: Path) -> Path:
             f"not a private directory of this user: {str(directory)!r}", hint="it must be yours, mode 0700"
         )
     return directory
-
-
-def _check_private(path: Path) -> None:
-    mode = stat.S_IMODE(path.stat().st_mode)
-    if mode & 0o077:
-        raise PolicyError(f"others can read {str(path)!r} (mode {mode:04o})", hint=f"chmod 600 {path}")
-
-
-def _seed_of(text: str, path: Path) -> bytes:
-    found = _PEM.search(text)
-    raw = base64.b64decode(found[1]) if found else b""
-    if len(raw) != len(_PKCS8_PREFIX) + KEY_BYTES or not raw.startswith(_PKCS8_PREFIX):
-        raise StoreError(f"not an Ed25519 private key: {str(path)!r}")
-    return raw[len(_PKCS8_PREFIX) :]
-
-
-def _key_of(seed: bytes) -> SigningKey:
-    from megalfs.engine.protocol.signing import SigningKey
-
-    return SigningKey(seed)

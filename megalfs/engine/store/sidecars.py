@@ -37,7 +37,8 @@ from megalfs.engine.protocol.signing import (
     format_signatures,
     parse_signatures,
 )
-from megalfs.engine.store.index import Blob, Index, KnownManifest, Place
+from megalfs.engine.store.index import Blob, Index, Place
+from megalfs.engine.store.index_manifests import KnownManifest
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 
 if TYPE_CHECKING:
@@ -269,7 +270,7 @@ def fill_index(index: Index, sidecars: Sidecars) -> None:
     with index.change():
         _fill_blobs(index, sidecars)
         for oid, manifest_id, is_refuted in sidecars.manifests():
-            index.put_manifest(KnownManifest(manifest_id, oid, 0, is_refuted=is_refuted))
+            index.manifests.put(KnownManifest(manifest_id, oid, 0, is_refuted=is_refuted))
         _fill_names(index, sidecars)
 
 
@@ -283,7 +284,7 @@ def _fill_blobs(index: Index, sidecars: Sidecars) -> None:
             index.put_directory(blob.oid, directory)
         for known in computed:
             if sidecars.has_manifest(known.id, known.oid):
-                index.put_manifest(known)
+                index.manifests.put(known)
 
 
 def _fill_names(index: Index, sidecars: Sidecars) -> None:
@@ -295,4 +296,4 @@ def _fill_names(index: Index, sidecars: Sidecars) -> None:
     for record in records:
         with suppress(UsageError, PolicyError):
             signed = SignedName.parse(record)
-            index.put_name(signed.key.raw, signed.record.name, signed.record.seq, record)
+            index.names.put(signed.key.raw, signed.record.name, signed.record.seq, record)

@@ -71,8 +71,8 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
     report = GcReport(is_dry)
     if not is_dry:
         remove_left_behind(store.root)
-        store.index.sweep()
-        store.root.read_pulls()
+        store.index.file.sweep()
+        store.root.processes.read_pulls()
     for path in temporaries(store.root):
         report.remove(path)
     _remove_unfinished_stdin(store.root, report)
@@ -157,10 +157,10 @@ def _forget_earlier_versions(store: Store, blobs: list[Blob], report: GcReport) 
 
 def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:
     """Removes manifests and small blobs that no host's place record and no resumable pull refers to."""
-    for manifest_id, oid in [] if report.is_dry else store.index.noted():
+    for manifest_id, oid in [] if report.is_dry else store.index.manifests.noted():
         if oid not in begun:
             with store.index.change():
-                store.index.drop_noted(manifest_id)
+                store.index.manifests.drop_noted(manifest_id)
     for oid in store.index.unknown(store.orphans()) - begun:
         with _deciding(store, report):
             if store.find(oid) is not None or _is_new_tree(store.root, oid):

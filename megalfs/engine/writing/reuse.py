@@ -151,7 +151,7 @@ class _PlanColumns:
 
 def _chunks_of(store: Store, manifest_id: ManifestId) -> FileChunks:
     """The chunks of a held blob, as one of its manifests cuts it."""
-    known = store.index.manifest(manifest_id)
+    known = store.index.manifests.get(manifest_id)
     if known is None:
         raise NotFoundError(f"no manifest {manifest_id} here")
     manifest = store.load_manifest(manifest_id, known.oid)

@@ -77,7 +77,7 @@ class NameResolver:
         """A resolver for one command."""
         with (
             closing(Repos(root)) as repos,
-            closing(cls(settings, repos, root.load_key(), proxies)) as resolver,
+            closing(cls(settings, repos, root.identity.load_key(), proxies)) as resolver,
         ):
             yield resolver
 

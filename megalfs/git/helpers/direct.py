@@ -61,8 +61,8 @@ def connect_directly(home: Path, text: str, service: str, git_dir: Path, *, has_
         ) from None
     if url.invite:  # the access list needs a lasting key
         root = Root.open(home, create=True)
-        root.load_or_create_key()
-    private = root.load_key() if root else None
+        root.identity.load_or_create_key()
+    private = root.identity.load_key() if root else None
     if private is None and service == "git-receive-pack":
         raise NotFoundError(
             "a push needs a key that the repository's owner can put on the access list",

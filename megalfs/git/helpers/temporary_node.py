@@ -38,7 +38,7 @@ def temporary_node(home: Path, settings: Settings) -> Iterator[Path]:
     """
     logging.getLogger("megalfs").addHandler(logging.NullHandler())
     root = Root.open(home, create=True)
-    key = root.load_key() or SigningKey(secrets.token_bytes(32))
+    key = root.identity.load_key() or SigningKey(secrets.token_bytes(32))
     own = Settings(
         dht=settings.dht,
         discover=False,

@@ -188,7 +188,7 @@ class Objects:
                     f"{str(files[oid])!r} has the wrong SHA-256 {published.oid}", hint="git lfs fsck"
                 )
         if fresh:
-            self._store.index.sync()
+            self._store.index.file.sync()
         return errors
 
     def _publish(

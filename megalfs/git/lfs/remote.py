@@ -342,7 +342,7 @@ async def ask_holders(store: Store, text: str, oids: Iterable[Oid]) -> tuple[Hos
     Raises:
         MegalfsError: the remote's node cannot be reached, or does not know.
     """
-    private = store.root.load_or_create_key()
+    private = store.root.identity.load_or_create_key()
     found: list[HostPort] = []
     with closing(Repos(store.root)) as repos:
         url = parse_remote(repos, text)

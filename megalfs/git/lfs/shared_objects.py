@@ -141,7 +141,7 @@ class SharedLfs:
         """Restricts objects of a repository to our own key while no branch or tag references them. Blocks."""
         storage = storage_of(Path(repo.path))
         for oid in oids:
-            self._repos.access.set_readers(storage, {self._store.root.public_key()})
+            self._repos.access.set_readers(storage, {self._store.root.identity.public_key()})
             self._repos.access.restrict(storage, [oid], new=self._store.index.unknown([oid]))
             self._repos.access.release_pending(repo.id, oid, is_here=True)
 

@@ -195,7 +195,7 @@ async def fetch_object(root: Root, repos: Repos, text: str) -> bytes:
     if url.kind != "object":
         raise UsageError(f"not the URL of an object: {text[:200]!r}", hint="p2p://KEY/object/NAME")
     node = repos.nodes.find(url.peer)
-    private = root.load_or_create_key()
+    private = root.identity.load_or_create_key()
     reach.name(url.addresses)
     addresses = [*url.addresses, *(node.addresses if node else ())]
     remote = await open_stream(private, url.peer, "object", url.repo, addresses=addresses, via=url.via)

@@ -138,7 +138,7 @@ def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
     )
     if repos.find(repo.id) is None:
         raise NotFoundError(f"{repo.name} was removed while its bundle was made")
-    private = store.root.load_or_create_key()
+    private = store.root.identity.load_or_create_key()
     signed = SignedState.sign(private, state)
     repos.states.put(signed)
     if last is not None and last.refs and not state.refs:

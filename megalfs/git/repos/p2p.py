@@ -123,7 +123,7 @@ class P2p:
         for left in reversed(range(PORT_TRIES)):
             udp = await self._listen_on_udp(address)
             try:
-                tcp = self._node.listen_too(udp.address if udp else address, flag="--addr")
+                tcp = self._node.ports.listen_too(udp.address if udp else address, flag="--addr")
             except BusyError:
                 if udp is not None:
                     await udp.close()

@@ -123,7 +123,7 @@ class GitServing:
         self._pushed = pushed
         self._hooks = root.host / "hooks"
         self._log = push_log(root)
-        self._nonce_seed = root.token()
+        self._nonce_seed = root.identity.token()
         self._running: dict[Stream, str] = {}  # the client's address for each stream
         self._write_hooks()
 

@@ -521,7 +521,7 @@ def _restrict(store: Store, oids: Sequence[Oid]) -> None:
 
     with _restricting, closing(Repos(store.root)) as repos:
         if not all(repos.access.is_restricted_to(FOUND, oid) for oid in oids):
-            own = store.root.load_or_create_key().public
+            own = store.root.identity.load_or_create_key().public
             repos.access.restrict_found(oids, own, new=store.index.unknown(oids))
 
 

@@ -316,7 +316,7 @@ class HfPull:
 
     def _is_own_node(self) -> bool:
         """Whether `HF_ENDPOINT` names this root's node, which is a proxy for `hub_upstream`."""
-        port, running = urlsplit(self._access.hub.url).port, self._node.store.root.read_node()
+        port, running = urlsplit(self._access.hub.url).port, self._node.store.root.processes.read_node()
         return self._is_on_this_machine() and running is not None and port == running.http_port
 
     def _is_on_this_machine(self) -> bool:

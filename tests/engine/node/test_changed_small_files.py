@@ -81,8 +81,8 @@ def test_a_scan_records_touched_files_together(
     store: Store, tmp_path: Path, appends: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queries: list[object] = []
-    ask = store.index._ask
-    monkeypatch.setattr(store.index, "_ask", lambda *args: queries.append(args) or ask(*args))
+    ask = store.index.file.ask
+    monkeypatch.setattr(store.index.file, "ask", lambda *args: queries.append(args) or ask(*args))
     write(tmp_path, [b"the same", *CONTENTS[1:]])
     returned: set[Oid] = set()
 

@@ -23,7 +23,7 @@ LIST = {"names": [], "who": "", "until": None, "dir": "", "again": False}
 
 def test_a_node_that_listens_on_one_address_is_found(tmp_path: Path) -> None:
     async def run(store: Store) -> None:
-        settings, key = Settings(discover=False, hub_upstream=""), store.root.load_or_create_key()
+        settings, key = Settings(discover=False, hub_upstream=""), store.root.identity.load_or_create_key()
         node = PeerNode(store, settings, key, services=[keeper(tmp_path / "cache")])
         await node.start(HostPort("127.0.0.2", 0), http=http_server)
         try:

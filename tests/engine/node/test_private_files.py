@@ -395,7 +395,7 @@ def test_a_private_version_does_not_hide_a_newer_public_one(play, tmp_path, secr
             publish_link(ann.store, secret, name="m", readers=readers)
             for parts in ann.announcer._announcements():
                 await ann.announcer._announce(url(head), parts)
-        [found] = head.names_of("m", asker=ann.key.public, is_any=True)
+        [found] = head.names.names_of("m", asker=ann.key.public, is_any=True)
         assert found.record.oid == oid_of(b"new")
 
     play(story)

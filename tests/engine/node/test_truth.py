@@ -210,10 +210,10 @@ def test_two_machines_with_one_key_both_report_it(tmp_path: Path, monkeypatch: p
                     Root.open(tmp_path / "b", create=False, machine="c" * 32, is_network=False)
                 ) as moved:
                     new = await _key_after_move(moved, Settings(discover=False, **told), key)
-                    assert new.public == moved.root.public_key() != first.key.public
+                    assert new.public == moved.root.identity.public_key() != first.key.public
             with Store(Root.open(tmp_path / "a", create=False, machine="c" * 32, is_network=False)) as alone:
                 same = await _key_after_move(alone, Settings(discover=False, **told), first.key)
-                assert (same, alone.root.has_moved) == (first.key, False)
+                assert (same, alone.root.identity.has_moved) == (first.key, False)
 
     asyncio.run(run())
 
@@ -270,14 +270,14 @@ def test_a_large_fleet_comes_in_pages(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_a_tracker_that_trusts_the_publisher_passes_its_names_on(tmp_path: Path) -> None:
     async def run() -> None:
-        keys = frozenset({Root.open(tmp_path / "store", create=True).public_key()})
+        keys = frozenset({Root.open(tmp_path / "store", create=True).identity.public_key()})
         async with (
             running(tmp_path / "t", is_tracker=True, trusted_keys=keys) as tracker,
             running(tmp_path / "store", trackers=(url(tracker),)) as store,
         ):
             publish(store, tmp_path / "m", b"new", name="m")
             store.announcer.wake()
-            await until(lambda: bool(tracker.names_of("m", asker=None, keys=keys)))
+            await until(lambda: bool(tracker.names.names_of("m", asker=None, keys=keys)))
 
     asyncio.run(run())
 

@@ -281,7 +281,7 @@ def test_a_signed_publish_carries_the_roots_signature_once(tmp_path: Path) -> No
         assert found.manifest_id is not None
         (signature,) = store.signatures(found.manifest_id, found.oid)
         signature.verify(found.manifest_id)
-        assert signature.key == store.root.public_key()
+        assert signature.key == store.root.identity.public_key()
 
 
 def test_memory_does_not_grow_with_the_file(tmp_path: Path) -> None:
@@ -459,7 +459,7 @@ def test_a_root_is_never_published(tmp_path: Path) -> None:
     """In a home directory, `megalfs publish .` would make the node's private key public."""
     (tmp_path / "mine.bin").write_bytes(b"mine")
     with make_store(tmp_path, ".megalfs") as store:
-        store.root.load_or_create_key()
+        store.root.identity.load_or_create_key()
         found = publish_path(store, tmp_path)
         tree = Tree.decode(store.read_bytes(found.oid, bytes_max=MIB))
         assert [entry.path for entry in tree.entries] == ["mine.bin"]

@@ -195,7 +195,7 @@ def test_a_signature_by_a_stranger_adds_nothing(scene: Scene) -> None:
     stranger = scene.stage.node("stranger")
     stranger.ok("auth", "init")
     with Store(Root.open(stranger.root, create=False)) as store:
-        key = store.root.load_key()
+        key = store.root.identity.load_key()
         assert key is not None
     forger = signed_forger(scene, "signer", sign_manifest(key, manifest.id), manifest)
     leecher = scene.stage.node("leecher")
@@ -208,7 +208,7 @@ def test_an_invalid_signature_of_a_trusted_key_is_ignored(scene: Scene) -> None:
     manifest, _ = scene.forger("splice")
     key = scene.stage.node("owner")
     did = key.ok("auth", "init").out.strip()
-    public = Root.open(key.root, create=False).public_key()
+    public = Root.open(key.root, create=False).identity.public_key()
     assert public is not None
     forger = signed_forger(scene, "garbler", ManifestSignature(public, bytes(64)), manifest)
     leecher = scene.stage.node("leecher")
@@ -222,7 +222,7 @@ def test_a_trusted_signature_replaces_the_proof_unless_proof_is_always(scene: Sc
     manifest, _ = scene.forger("state")
     owner = scene.stage.node("owner")
     did = owner.ok("auth", "init").out.strip()
-    key = Root.open(owner.root, create=False).load_key()
+    key = Root.open(owner.root, create=False).identity.load_key()
     assert key is not None
     forger = signed_forger(scene, "owner's node", sign_manifest(key, manifest.id), manifest)
     link = scene.link(manifest, forger.address)

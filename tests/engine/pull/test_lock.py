@@ -190,7 +190,7 @@ def test_each_root_keeps_a_private_file_private(new_node, tmp_path, path):
     ann, *tasks = map(new_node, ("ann", "one", "two"))
     (ann.directory / "model").mkdir()
     (ann.directory / "model/model.bin").write_bytes(WEIGHTS)
-    keys = [str(Root.open(task.root, create=True).load_or_create_key().public) for task in tasks]
+    keys = [str(Root.open(task.root, create=True).identity.load_or_create_key().public) for task in tasks]
     link = ann.ok("publish", path, *(f"--reader={key}" for key in keys), "--json").records[-1]["link"]
     node = ann.serve("node", "start")
     node.process.send_signal(signal.SIGSTOP)

@@ -14,7 +14,7 @@ from megalfs.git.repos.table import Repos
 
 def test_access_lists_name_the_keys_that_may_read(tmp_path, monkeypatch):
     random = Random(1)
-    keys = [Root.open(tmp_path / name, create=True).load_or_create_key().public for name in "abcd"]
+    keys = [Root.open(tmp_path / name, create=True).identity.load_or_create_key().public for name in "abcd"]
     oids = [Oid(random.randbytes(32)) for _ in range(40)]
     with closing(Repos(Root.open(tmp_path / "root", create=True))) as repos:
         access = repos.access

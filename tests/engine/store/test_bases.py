@@ -42,7 +42,7 @@ def test_versions_are_found_by_their_tensors(store: Store, tmp_path: Path) -> No
 def test_unrelated_blobs_are_looked_up_once(store, tmp_path, monkeypatch) -> None:
     """A data set may have thousands of tensor files, and the pull of each looks for bases."""
     files = [published(store, tmp_path / names, model(1, names)) for names in ("ab", "cd", "ef")]
-    monkeypatch.setattr(store.index, "manifests", lookups := Mock(wraps=store.index.manifests))
+    monkeypatch.setattr(store.index.manifests, "of", lookups := Mock(wraps=store.index.manifests.of))
     assert [similar(store, each) for each in files] == [[], [], []]
     assert lookups.call_count == len(files)
 
@@ -63,10 +63,10 @@ def test_the_search_for_bases_does_not_grow_with_the_index(store: Store, is_olde
             for number in range(count):
                 store.index.put_blob(Oid(number.to_bytes(32, "big")), number % 8 * MIB)
         if is_older:
-            store.index._execute("DROP INDEX blobs_by_size", ())
-            store.index.close()
+            store.index.file.execute("DROP INDEX blobs_by_size", ())
+            store.index.file.close()
         steps = []
-        store.index._current().set_progress_handler(lambda: steps.append(1), 10)
+        store.index.file._current().set_progress_handler(lambda: steps.append(1), 10)
         assert len(store.index.blobs_like(4 * MIB, count_max=10)) == 10
         return len(steps)
 

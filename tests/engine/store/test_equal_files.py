@@ -92,7 +92,7 @@ def test_touched_files_are_withdrawn_and_hashed_together(
 
 def test_a_private_directory_is_published_again(store: Store, tmp_path: Path, rows: list[object]) -> None:
     make_labels(tmp_path / "data")
-    publish_path(store, tmp_path / "data", readers=[store.root.public_key()])
+    publish_path(store, tmp_path / "data", readers=[store.root.identity.public_key()])
     assert publish_path(store, tmp_path / "data").readers
     assert len(rows) < ROWS_MAX
 

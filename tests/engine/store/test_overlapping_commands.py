@@ -15,7 +15,7 @@ from megalfs.engine.publish import ingest, publish_tree
 from megalfs.engine.publish.ingest import publish
 from megalfs.engine.publish.publishing import publish_path
 from megalfs.engine.publish.unpublishing import unpublish
-from megalfs.engine.store import index
+from megalfs.engine.store import index_file
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.writing.gc import collect
 from megalfs.errors import BusyError
@@ -57,19 +57,21 @@ def overlap(first: Callable[[], object], *, after: tuple[object, str], second: C
 def test_a_publish_during_a_repair_is_kept(store: Store, other: Store, tmp_path: Path) -> None:
     (path := tmp_path / "file").write_bytes(random_bytes(10))
     store.count()
-    overlap(store.repair, after=(store.index, "_fill"), second=lambda: publish(other, path))
+    overlap(store.repair, after=(store.index.file, "_fill"), second=lambda: publish(other, path))
     assert store.at(path) is not None
 
 
 def test_an_unpublish_during_a_repair_is_kept(store: Store, other: Store, tmp_path: Path) -> None:
     oid = published(store, tmp_path / "file", b"secret").oid
-    overlap(store.repair, after=(store.index, "_fill"), second=lambda: unpublish(other, tmp_path / "file"))
+    overlap(
+        store.repair, after=(store.index.file, "_fill"), second=lambda: unpublish(other, tmp_path / "file")
+    )
     assert not store.holds(oid)
 
 
 def test_a_rebuild_waits_for_a_transaction(store: Store, other: Store, tmp_path: Path) -> None:
     (path := tmp_path / "file").write_bytes(random_bytes(10))
-    overlap(lambda: publish(store, path), after=(store.index, "put_place"), second=other.index.rebuild)
+    overlap(lambda: publish(store, path), after=(store.index, "put_place"), second=other.index.file.rebuild)
     assert store.at(path) is not None
 
 
@@ -77,8 +79,8 @@ def test_a_writer_gives_up_on_a_rebuild_that_hangs(
     store: Store, other: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     oid = published(store, tmp_path / "file", b"content").oid
-    monkeypatch.setattr(index, "BUSY_TIMEOUT_S", 0.0)
-    with store.index._locked(), pytest.raises(BusyError):
+    monkeypatch.setattr(index_file, "BUSY_TIMEOUT_S", 0.0)
+    with store.index.file._locked(), pytest.raises(BusyError):
         other.pin(oid)
     other.pin(oid)
 
@@ -152,6 +154,6 @@ def test_a_file_may_be_unpublished_right_after_its_commit(
 ) -> None:
     manifest = published(store, path := tmp_path / "file", random_bytes(size))
     store.forget(manifest.oid)
-    after = store.index, "_commit"
+    after = store.index.file, "_commit"
     overlap(lambda: store.adopt(path, manifest), after=after, second=lambda: unpublish(other, path))
     assert store.find(manifest.oid) is None

@@ -84,7 +84,7 @@ def test_a_group_keeps_its_limits_and_skips_withdrawn_files(store):
 def test_an_answer_takes_one_query_for_each_group(store, tmp_path):
     (tmp_path / "data" / "2").chmod(0o444)  # as `keep` does
     queries, checks = [], []
-    store.index._current().set_trace_callback(queries.append)
+    store.index.file._current().set_trace_callback(queries.append)
     blocks = routes.read_blobs(store, OIDS, lambda some: checks.append(some) or some)
     assert b"".join(blocks) == encoded(CONTENTS)
     assert len(queries) == len(checks) == 3

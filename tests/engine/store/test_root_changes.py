@@ -54,9 +54,9 @@ def test_all_paths_of_a_shared_root_lead_to_one_index(tmp_path, file, first, sec
 def test_a_takeover_leaves_other_hosts_their_index(tmp_path, file):
     """Two containers share a volume, and the first one comes back with a new id."""
     with host(tmp_path / "root", "a", is_network=False) as first:
-        first.root.write_node(listen="127.0.0.1:7427", http_port=7427)
+        first.root.processes.write_node(listen="127.0.0.1:7427", http_port=7427)
     with host(tmp_path / "root", "b", is_network=False) as node:
-        first.root.clear_node()
+        first.root.processes.clear_node()
         publish_path(node, file)
         with host(tmp_path / "root", "c", is_network=False) as successor:
             assert not successor.root.is_shared
@@ -68,10 +68,10 @@ def test_a_takeover_leaves_other_hosts_their_index(tmp_path, file):
 def test_a_root_that_moves_from_nfs_to_a_local_disk_keeps_its_key_and_files(tmp_path, file):
     with host(root := tmp_path / "root", "a") as store:
         publish_path(store, file)
-        key = store.root.public_key()
+        key = store.root.identity.public_key()
     root.symlink_to(root.rename(tmp_path / "disk"))
     with host(root, "a", is_network=False) as store:
-        assert store.root.public_key() == key
+        assert store.root.identity.public_key() == key
         assert store.at(file) is not None
 
 

@@ -21,7 +21,7 @@ from megalfs.engine.formats.profile import Profile
 from megalfs.engine.protocol.signing import SigningKey, sign_manifest
 from megalfs.engine.publish.ingest import hash_file, publish
 from megalfs.engine.publish.publishing import publish_path
-from megalfs.engine.store import index
+from megalfs.engine.store import index_file
 from megalfs.engine.store.blobs import HashedFile, Store
 from megalfs.engine.store.find_chunk import ChunkFinder
 from megalfs.engine.store.holdings import count_holdings, holdings
@@ -45,7 +45,7 @@ def make_files(directory: Path, count: int, size: int = 100) -> dict[Path, Oid]:
 
 def assert_rebuilt_alike(store: Store) -> None:
     before = store.blobs()
-    store.index.rebuild()
+    store.index.file.rebuild()
     assert store.blobs() == before
 
 
@@ -68,12 +68,12 @@ def test_a_directory_adds_a_handful_of_files(tmp_path: Path, size: int, profile:
     files = make_files(tmp_path / "data", 20, size)
     with make_store(tmp_path) as store:
         published(store, tmp_path / "first", b"makes the index")
-        store.root.public_key()
+        store.root.identity.public_key()
         before = set(store.root.path.rglob("*"))
         publish_path(store, tmp_path / "data", profile=profile)
         assert len(set(store.root.path.rglob("*")) - before) <= 6
         assert_rebuilt_alike(store)
-        key, chunks = store.root.load_or_create_key(), ChunkFinder(store)
+        key, chunks = store.root.identity.load_or_create_key(), ChunkFinder(store)
         for path, oid in files.items():
             with path.open("rb") as file:
                 right = hash_file(file.fileno(), path.stat().st_size, profile=profile)
@@ -105,7 +105,7 @@ def test_the_manifest_of_an_unfinished_pull_adds_no_file(tmp_path: Path) -> None
         store.refute(false.id, false.oid)
         store.adopt(tmp_path / "0.bin", done, signatures=[sign_manifest(SigningKey(bytes(32)), done.id)])
         store.note_manifest(done)  # a thread of the pull may come this late
-        assert {oid for _, oid in store.index.noted()} == {begun.oid, dropped.oid}
+        assert {oid for _, oid in store.index.manifests.noted()} == {begun.oid, dropped.oid}
         Partial.create_or_resume(tmp_path / "begun.bin", begun, root=store.root).close()
         collect(store, is_dry=True)
         assert store.manifests(dropped.oid) == [dropped.id]
@@ -176,7 +176,7 @@ def test_a_pulled_file_keeps_its_signatures_and_gets_ours_when_published(tmp_pat
     (tmp_path / "data").mkdir()
     path = tmp_path / "data" / "file"
     with make_store(tmp_path, "theirs") as theirs, make_store(tmp_path) as store:
-        manifest, ours = published(theirs, path, b"content"), store.root.load_or_create_key()
+        manifest, ours = published(theirs, path, b"content"), store.root.identity.load_or_create_key()
         signature = sign_manifest(SigningKey(bytes(32)), manifest.id)
         store.adopt(path, manifest, signatures=[signature])
         store.adopt(path, manifest)
@@ -272,7 +272,7 @@ def test_a_damaged_line_costs_one_record(tmp_path: Path, damage: str) -> None:
             {"torn": log[:-30], "flipped": flipped, "zeros": log[:-30] + bytes(4096)}[damage]
         )
         publish_path(store, tmp_path / "later")
-        store.index.rebuild()
+        store.index.file.rebuild()
         assert sum(map(store.holds, oids)) == 9
         assert all(map(store.holds, later))
 
@@ -341,7 +341,7 @@ KILLED = """
         "disk.files.sync",
         "disk.files.fsync_dir",
         "store.record_log.RecordLog.append",
-        "store.index.Index._commit",
+        "store.index_file.IndexFile._commit",
     ],
 )
 def test_a_kill_in_a_compaction_or_a_commit_loses_nothing(tmp_path: Path, step: str) -> None:
@@ -384,12 +384,12 @@ def test_a_rebuild_on_a_full_disk_says_so_and_leaves_nothing(
         connection.execute("PRAGMA max_page_count = 3")
         return connection
 
-    connect = index._connect
+    connect = index_file._connect
     oids = make_files(tmp_path / "data", 3).values()
     with make_store(tmp_path) as store:
         publish_path(store, tmp_path / "data")
         before = set(store.root.path.iterdir())
-        monkeypatch.setattr(index, "_connect", cramped)
+        monkeypatch.setattr(index_file, "_connect", cramped)
         with pytest.raises(SpaceError):
             store.repair()
         assert set(store.root.path.iterdir()) == before

@@ -540,7 +540,7 @@ def test_a_damaged_place_record_is_skipped(tmp_path: Path) -> None:
 
 
 def test_a_locked_index_is_busy_not_broken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("megalfs.engine.store.index.BUSY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("megalfs.engine.store.index_file.BUSY_TIMEOUT_S", 0.05)
     with make_store(tmp_path) as store:
         published(store, tmp_path / "a", b"a")
         blocker = sqlite3.connect(store.root.index, isolation_level=None)

@@ -52,9 +52,9 @@ def test_a_network_file_system_separates_hosts(tmp_path: Path) -> None:
         )
         for name in ("a" * 32, "b" * 32)
     ]
-    keys = {root.load_or_create_key().seed for root in roots}
+    keys = {root.identity.load_or_create_key().seed for root in roots}
     assert len(keys) == 2
-    assert len({root.token() for root in roots}) == 2
+    assert len({root.identity.token() for root in roots}) == 2
     for root, name in zip(roots, ("a" * 32, "b" * 32), strict=True):
         assert root.host == tmp_path / "home" / "hosts" / name
         assert root.index.is_relative_to(tmp_path / f"local-{name}")
@@ -64,14 +64,14 @@ def test_a_network_file_system_separates_hosts(tmp_path: Path) -> None:
 
 def test_a_root_that_another_machine_uses_is_shared_even_on_a_local_disk(tmp_path: Path) -> None:
     first = Root.open(tmp_path / "r", create=True, machine="a" * 32, is_network=False)
-    first.write_node(listen="127.0.0.1:7427", http_port=7427)
+    first.processes.write_node(listen="127.0.0.1:7427", http_port=7427)
     second = Root.open(
         tmp_path / "r", create=True, machine="b" * 32, is_network=False, local_base=tmp_path / "l"
     )
-    first.clear_node()
+    first.processes.clear_node()
     assert not first.is_shared
     assert second.is_shared
-    assert first.load_or_create_key().seed != second.load_or_create_key().seed
+    assert first.identity.load_or_create_key().seed != second.identity.load_or_create_key().seed
 
 
 def test_a_machine_with_a_new_id_goes_on_with_its_root(tmp_path: Path) -> None:
@@ -81,17 +81,17 @@ def test_a_machine_with_a_new_id_goes_on_with_its_root(tmp_path: Path) -> None:
         return Root.open(tmp_path / "r", create=True, machine=name * 32, is_network=False)
 
     first = opened("a")
-    key = first.load_or_create_key().seed
+    key = first.identity.load_or_create_key().seed
     owner = first.owner()
     for name in "bcb":
         root = opened(name)
         assert (root.path, root.host, root.machine) == (first.path, first.host, first.machine)
-        assert root.load_or_create_key().seed == key
+        assert root.identity.load_or_create_key().seed == key
         assert owner.is_alive(root.owner()), "process records stay comparable"
-        assert root.has_moved, "another machine may have the key; that is not checked yet"
-    root.keep_key()
-    assert not opened("b").has_moved
-    assert root.renew_key().seed != key
+        assert root.identity.has_moved, "another machine may have the key; that is not checked yet"
+    root.identity.keep_key()
+    assert not opened("b").identity.has_moved
+    assert root.identity.renew_key().seed != key
     assert len(list(root.host.glob("key-*.pem"))) == 1, "the previous key is kept"
 
 
@@ -149,23 +149,23 @@ def test_a_root_that_disappears_is_noticed_and_not_made_anew(tmp_path: Path) -> 
 
 def test_a_key_that_is_restored_with_its_date_is_shown(tmp_path: Path) -> None:
     backup, root = (Root.open(tmp_path / name, create=True) for name in ("backup", "new"))
-    assert backup.public_key() != root.public_key()
+    assert backup.identity.public_key() != root.identity.public_key()
     os.utime(backup.host / "key.pem", (1, 1))
     os.utime(root.host / "key.pub", (2, 2))
     shutil.copy2(backup.host / "key.pem", root.host)
-    assert root.public_key() == backup.public_key()
+    assert root.identity.public_key() == backup.identity.public_key()
 
 
 def test_the_key_is_made_once_and_openssl_reads_it(tmp_path: Path) -> None:
     root = Root.open(tmp_path / "r", create=True)
-    assert root.load_key() is None
-    key = root.create_key()
-    assert root.load_key() == key
+    assert root.identity.load_key() is None
+    key = root.identity.create_key()
+    assert root.identity.load_key() == key
     with pytest.raises(BusyError, match="a key already"):
-        root.create_key()
+        root.identity.create_key()
     assert _mode(root.host / "key.pem") == 0o600
-    assert root.public_key() == key.public
-    assert root.public_key() == key.public  # from key.pub now
+    assert root.identity.public_key() == key.public
+    assert root.identity.public_key() == key.public  # from key.pub now
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
     loaded = load_pem_private_key((root.host / "key.pem").read_bytes(), None)
@@ -174,11 +174,11 @@ def test_the_key_is_made_once_and_openssl_reads_it(tmp_path: Path) -> None:
 
 def test_the_public_key_follows_a_key_that_was_put_in_by_hand(tmp_path: Path) -> None:
     root = Root.open(tmp_path / "r", create=True)
-    before = root.public_key()
+    before = root.identity.public_key()
     other = Root.open(tmp_path / "other", create=True)
-    other.create_key()
+    other.identity.create_key()
     (root.host / "key.pem").write_bytes((other.host / "key.pem").read_bytes())
-    assert root.public_key() == other.public_key() != before
+    assert root.identity.public_key() == other.identity.public_key() != before
 
 
 @pytest.mark.parametrize(
@@ -188,16 +188,16 @@ def test_a_damaged_key_is_an_error_not_a_new_key(tmp_path: Path, content: bytes)
     root = Root.open(tmp_path / "r", create=True)
     assert write_new(root.host / "key.pem", content)
     with pytest.raises(StoreError, match="not an Ed25519 private key"):
-        root.load_or_create_key()
+        root.identity.load_or_create_key()
     assert (root.host / "key.pem").read_bytes() == content
 
 
 def test_a_key_that_others_can_read_is_refused(tmp_path: Path) -> None:
     root = Root.open(tmp_path / "r", create=True)
-    root.create_key()
+    root.identity.create_key()
     (root.host / "key.pem").chmod(0o644)
     with pytest.raises(PolicyError, match="others can read"):
-        root.load_key()
+        root.identity.load_key()
 
 
 def test_processes_that_start_at_once_get_one_key(tmp_path: Path) -> None:
@@ -208,7 +208,7 @@ def test_processes_that_start_at_once_get_one_key(tmp_path: Path) -> None:
         root = Root.open(Path(sys.argv[1]), create=True)
         print("ready", flush=True)
         sys.stdin.readline()
-        print(root.load_or_create_key().seed.hex(), root.token(), flush=True)
+        print(root.identity.load_or_create_key().seed.hex(), root.identity.token(), flush=True)
     """
     processes = [start(code, tmp_path / "r") for _ in range(4)]
     assert [read_line(process) for process in processes] == ["ready"] * 4
@@ -223,31 +223,31 @@ def test_processes_that_start_at_once_get_one_key(tmp_path: Path) -> None:
 
 def test_the_record_of_a_dead_node_is_ignored(tmp_path: Path) -> None:
     root = Root.open(tmp_path / "r", create=True)
-    assert root.read_node() is None
+    assert root.processes.read_node() is None
     process = start(
         """
         import sys
         from pathlib import Path
         from megalfs.engine.store.root import Root
-        Root.open(Path(sys.argv[1]), create=True).write_node(listen="0.0.0.0:7427", http_port=7427)
+        Root.open(Path(sys.argv[1]), create=True).processes.write_node(listen="0.0.0.0:7427", http_port=7427)
         print("up", flush=True)
         sys.stdin.readline()
         """,
         root.path,
     )
     assert read_line(process) == "up"
-    running = root.read_node()
+    running = root.processes.read_node()
     assert running is not None
     assert (running.owner.pid, running.http_port) == (process.pid, 7427)
     with pytest.raises(BusyError, match=f"pid {process.pid}"):
-        root.write_node(listen="0.0.0.0:1", http_port=1)
-    root.clear_node()  # another's: stays
-    assert root.read_node() is not None
+        root.processes.write_node(listen="0.0.0.0:1", http_port=1)
+    root.processes.clear_node()  # another's: stays
+    assert root.processes.read_node() is not None
     end(process, kill=True)
-    assert root.read_node() is None
-    root.write_node(listen="0.0.0.0:1", http_port=1)
-    root.clear_node()
-    assert root.read_node() is None
+    assert root.processes.read_node() is None
+    root.processes.write_node(listen="0.0.0.0:1", http_port=1)
+    root.processes.clear_node()
+    assert root.processes.read_node() is None
 
 
 def test_owners() -> None:

@@ -23,7 +23,7 @@ KILLED = """
     from megalfs.engine.publish.unpublishing import unpublish
     store = Store(Root.open(Path(sys.argv[1]), create=False))
     store.count()
-    store.index._commit = lambda: os.kill(os.getpid(), signal.SIGKILL)
+    store.index.file._commit = lambda: os.kill(os.getpid(), signal.SIGKILL)
     globals()[sys.argv[2]](store, Path(sys.argv[3]))
 """
 
@@ -51,7 +51,7 @@ def test_a_directory_that_is_published_after_a_killed_unpublish_survives_a_rebui
     publish_path(store, file.parent)
     kill_at_commit(store, "unpublish", file.parent)
     publish_path(store, file.parent)
-    store.index.rebuild()
+    store.index.file.rebuild()
     assert store.at(file) is not None
 
 
@@ -70,5 +70,5 @@ def test_a_killed_publish_does_not_return_after_an_unpublish(store: Store, file:
     file.with_name("secret").write_bytes(b"secret")
     kill_at_commit(store, "publish_path", file.parent)
     unpublish(store, file.with_name("secret"))
-    store.index.rebuild()
+    store.index.file.rebuild()
     assert store.at(file.with_name("secret")) is None

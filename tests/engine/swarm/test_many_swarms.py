@@ -101,7 +101,7 @@ def test_pulled_files_beyond_the_logs_limit_get_sidecars(data: Path, monkeypatch
     pull(data)
     with make_store(data.parent, "puller") as store:
         before = store.blobs()
-        store.index.rebuild()
+        store.index.file.rebuild()
         assert store.blobs() == before
         assert not store.index.log.path.exists()
         for blob in before:

@@ -275,7 +275,7 @@ def test_a_node_whose_dials_are_slow_lets_others_dial_for_longer(
             accept(*arguments)
 
         assert here.peers.dial_grace_s == 1.0
-        monkeypatch.setattr(there.door, "_node", accept_late)
+        monkeypatch.setattr(there.ports.door, "_node", accept_late)
         monkeypatch.setattr(loop, "time", lambda: clock() + late_s)
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
         await here.peers.connect("127.0.0.1", there.port)

@@ -82,9 +82,9 @@ def test_a_data_set_does_not_slow_down_later_plans(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(known_chunks, "LISTING_SHARE", 1e-12)
     with make_store(tmp_path) as store:
         publish_path(store, data)
-        assert len(store.index.held_manifests()) == 6
-        listing, decoding = Mock(wraps=store.index.held_manifests), Mock(wraps=Manifest.decode)
-        monkeypatch.setattr(store.index, "held_manifests", listing)
+        assert len(store.index.manifests.held()) == 6
+        listing, decoding = Mock(wraps=store.index.manifests.held), Mock(wraps=Manifest.decode)
+        monkeypatch.setattr(store.index.manifests, "held", listing)
         monkeypatch.setattr(Manifest, "decode", decoding)
         for _ in range(3):
             assert plan(manifest, store).sources == (data / "v1",)

@@ -22,7 +22,7 @@ from megalfs.git.repos.table import Repos
 
 def test_a_repository_that_was_shared_while_empty_stays_private(tmp_path: Path) -> None:
     root, bare, clone = Root.open(tmp_path / "root", create=True), tmp_path / "bare.git", tmp_path / "clone"
-    own = root.load_or_create_key().public
+    own = root.identity.load_or_create_key().public
     run_git(None, "init", "--quiet", "--bare", bare)
     run_git(None, "init", "--quiet", clone)
     with closing(Repos(root)) as repos:

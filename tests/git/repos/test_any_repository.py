@@ -44,7 +44,7 @@ Publish = Callable[[Path], Path]
 def publish(tmp_path: Path) -> Iterator[Publish]:
     """Shares a repository as it is now, brings the copy of another node to that state, and returns the copy."""
     root = Root.open(tmp_path / "root", create=True)
-    own = root.load_or_create_key().public
+    own = root.identity.load_or_create_key().public
 
     def copied(path: Path) -> Path:
         repo = add_repository(repos, own, path)
@@ -187,7 +187,7 @@ def test_reftable(work: Path, publish: Publish) -> None:
 
 def test_a_rename_or_removal_during_a_new_state_stays(tmp_path: Path, work: Path, monkeypatch) -> None:
     root = Root.open(tmp_path / "root", create=True)
-    own, make_bundle = root.load_or_create_key().public, owner.make_bundle
+    own, make_bundle = root.identity.load_or_create_key().public, owner.make_bundle
 
     def publish_during(command: Callable[[], object]) -> None:
         monkeypatch.setattr(owner, "make_bundle", lambda *a, **k: (command(), make_bundle(*a, **k))[1])

@@ -555,7 +555,7 @@ def test_cached_list_in_a_429_is_not_asked_for_each_file(tmp_path, hub, below):
 def test_a_lingering_pull_leaves_the_nodes_gated_readers(tmp_path, hub):
     hub.add(NAME, FILES, is_gated=True)
     hub.add("acme/other", {"a.json": b"{}"})
-    friend = Root.open(tmp_path / "friend", create=True).load_or_create_key().public
+    friend = Root.open(tmp_path / "friend", create=True).identity.load_or_create_key().public
 
     async def run():
         async with hub_node(tmp_path, hub.url, allow_keys=frozenset({friend})) as node:

@@ -119,7 +119,7 @@ async def by_keep(directory, hub, images, **settings):
     chosen = Settings(discover=False, keep=(f"hf/{NAME}",), keep_dir=str(directory / "kept"), **settings)
     with Store(Root.open(directory / "root", create=True)) as store:
         services = [lambda node: Keeper(node, HubNames(node, access))]
-        node = PeerNode(store, chosen, store.root.load_or_create_key(), services=services)
+        node = PeerNode(store, chosen, store.root.identity.load_or_create_key(), services=services)
         await node.start(HostPort("127.0.0.1", 0), http=http_server)
         node.is_ready = True
         try:

@@ -80,10 +80,10 @@ def test_a_root_that_cannot_be_used(tmp_path, upstream, monkeypatch, fault):
     async def scene(node):
         with monkeypatch.context() as patch:
             if fault == "index":
-                patch.setattr(node.store.index, "_current", Mock(side_effect=SpaceError("no space")))
+                patch.setattr(node.store.index.file, "_current", Mock(side_effect=SpaceError("no space")))
             elif fault == "permission":
                 refused = mapped_error(OSError(errno.EACCES, ""), "cannot open the index")
-                patch.setattr(node.store.index, "_current", Mock(side_effect=refused))
+                patch.setattr(node.store.index.file, "_current", Mock(side_effect=refused))
             elif fault == "disk":
                 for name in ("others.exists", "answers.HubAnswers._withdraw"):
                     patch.setattr(f"megalfs.hub.{name}", Mock(side_effect=OSError(errno.EIO, "")))

@@ -80,7 +80,7 @@ async def by_keep(home: Path, upstream: str, name: str, settings: dict[str, Any]
     chosen = Settings(discover=False, keep=(HUB_NAMES + name,), keep_dir=str(kept), **settings)
     with Store(Root.open(home / "root", create=True)) as store:
         services = [lambda node: Keeper(node, HubNames(node, access(home, upstream))), FleetService]
-        node = PeerNode(store, chosen, store.root.load_or_create_key(), services=services)
+        node = PeerNode(store, chosen, store.root.identity.load_or_create_key(), services=services)
         await node.start(HostPort("127.0.0.1", 0), http=http_server)
         node.is_ready = True
         try:

@@ -19,7 +19,7 @@ from megalfs.engine.publish.publishing import publish_path
 from megalfs.engine.publish.unpublishing import unpublish
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.holdings import holdings
-from megalfs.engine.store.index import Index
+from megalfs.engine.store.index_file import IndexFile
 from megalfs.engine.store.root import Root
 
 
@@ -76,12 +76,12 @@ def test_a_node_sees_commands_after_a_full_quota(megalfs, tmp_path):
 def test_an_interrupted_commit_releases_the_lock(tmp_path, monkeypatch):
     def interrupted(self, query, values):
         execute(self, query, values)
-        if query == "COMMIT" and not self._filling:
+        if query == "COMMIT" and not self.is_filling:
             raise KeyboardInterrupt  # Ctrl-C while SQLite waits for the disk
 
-    execute = Index._execute
+    execute = IndexFile.execute
     make_files(tmp_path / "data", 2)
-    monkeypatch.setattr(Index, "_execute", interrupted)
+    monkeypatch.setattr(IndexFile, "execute", interrupted)
     with pytest.raises(KeyboardInterrupt):
         library.publish(tmp_path / "data", root=tmp_path / "root")
     with (tmp_path / "root" / "index.lock").open() as lock:

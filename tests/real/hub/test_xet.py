@@ -31,7 +31,7 @@ def hub():
 
 def break_node(fault, node, hub, patch):
     if fault == "index":
-        patch.setattr(node.store.index, "_current", Mock(side_effect=SpaceError("no space")))
+        patch.setattr(node.store.index.file, "_current", Mock(side_effect=SpaceError("no space")))
     elif fault == "root":
         for name in ("others.exists", "answers.HubAnswers._withdraw"):
             patch.setattr(f"megalfs.hub.{name}", Mock(side_effect=OSError(errno.EIO, "")))

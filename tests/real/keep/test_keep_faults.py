@@ -80,7 +80,7 @@ class Site:
     async def post(self, verb, who="", directory=""):
         where = directory and str(Path(directory).absolute())
         body = json.dumps({"names": ["m"], "who": who, "until": None, "dir": where, "again": True})
-        login = {"Authorization": f"Bearer {self.node.store.root.token()}"}
+        login = {"Authorization": f"Bearer {self.node.store.root.identity.token()}"}
         return (
             await get(self.node, f"/v1/local/{verb}", headers=login, method="POST", body=body.encode())
         ).json()

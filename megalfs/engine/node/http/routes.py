@@ -341,7 +341,7 @@ class Routes:
         """Which manifests of a blob this node has, with signatures, and whether it holds all of the blob."""
         if _SHORT.match(request.match_info["oid"]):
             meant = await for_asker(
-                self._node.meaning_of, request.match_info["oid"], _asker(self._node, request)
+                self._node.names.meaning_of, request.match_info["oid"], _asker(self._node, request)
             )
             return web.json_response(to_builtins(meant))
         oid = Oid.parse(request.match_info["oid"])
@@ -368,7 +368,10 @@ class Routes:
         """One signed name record."""
         key = NodeKey.parse(request.match_info["key"])
         found = await for_asker(
-            self._node.names_of, request.match_info["name"], asker=_asker(self._node, request), keys={key}
+            self._node.names.names_of,
+            request.match_info["name"],
+            asker=_asker(self._node, request),
+            keys={key},
         )
         record = next((signed for signed in found if signed.key == key), None)
         if record is None:
@@ -380,7 +383,7 @@ class Routes:
         asked = request.query.getall("key", [])
         keys = {NodeKey.parse(key) for key in asked[:NAMES_PER_ANSWER_MAX] if key != "any"}
         found = await for_asker(
-            self._node.names_of,
+            self._node.names.names_of,
             request.query.get("name", ""),
             asker=_asker(self._node, request),
             keys=keys,

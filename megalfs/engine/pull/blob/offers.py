@@ -81,7 +81,7 @@ class _AskedPeer(Struct):
 
 def not_listed(root: Root, node_name: str) -> NotAuthorisedError:
     """The error for a node whose access list lacks our key."""
-    key = root.load_key()
+    key = root.identity.load_key()
     own = f"yours, {key.public}" if key is not None else "yours: megalfs auth init makes one"
     return NotAuthorisedError(
         f"{node_name} answers only keys that its owner lists", hint=f"send the owner {own}"

@@ -238,7 +238,7 @@ def test_status_names_files_only_to_the_local_token(scene: Scene) -> None:
     assert reply.status == 200
     assert scene.oid not in reply.body.decode()
     assert "model.safetensors" not in reply.body.decode()
-    token = Root.open(scene.node.root, create=False).token()
+    token = Root.open(scene.node.root, create=False).identity.token()
     files = scene.get("/v1/status", {"Authorization": f"Bearer {token}"}).json()["files"]
     assert scene.oid in {each["oid"] for each in files}
     wrong = scene.get("/v1/status", {"Authorization": "Bearer " + "x" * len(token)})
@@ -330,7 +330,7 @@ def test_an_allow_list(scene: Scene) -> None:
     assert ask(server.address, "/readyz").status == 200
     for closed_path in (path, path + "/chunks", "/v1/status", "/metrics", "/v1/peers/" + scene.oid):
         assert ask(server.address, closed_path).status == 401
-    key = Root.open(friend.root, create=False).load_key()
+    key = Root.open(friend.root, create=False).identity.load_key()
     assert key is not None
     reach.name([f"http://{server.address}"])
     for private, status in ((key, 200), (SigningKey(bytes(32)), 401)):
@@ -365,7 +365,7 @@ def test_a_listed_friend_is_a_peer_of_the_swarm(scene: Scene) -> None:
     scene.stage.nodes.append(closed)
     server = closed.serve("seed", model)
     friend.ok("pull", scene.oid, "--peer", server.address, "--no-discover", "-o", "got.bin")
-    token = Root.open(closed.root, create=False).token()
+    token = Root.open(closed.root, create=False).identity.token()
     metrics = ask(server.address, "/metrics", {"Authorization": f"Bearer {token}"}).body.decode()
     sent = re.search(r'sent_bytes_total\{via="peer"\} ([0-9.e+]+)', metrics)
     assert sent is not None

@@ -22,7 +22,7 @@ def test_a_running_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nam
 
     async def main() -> None:
         async with running(tmp_path / "root") as node:
-            node.store.root.write_node(listen=f"127.0.0.1:{node.port}", http_port=node.port)
+            node.store.root.processes.write_node(listen=f"127.0.0.1:{node.port}", http_port=node.port)
             oid = publish(node, tmp_path / "plan", bytes(3 * BLOCK)).oid
             publish(node, tmp_path / "other", b"other")
             loop = asyncio.get_running_loop()
@@ -35,7 +35,7 @@ def test_a_running_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nam
 
             monkeypatch.setattr(loop, "sendfile", unpublish_and_send)
             body = await download(node, oid)
-            node.store.root.clear_node()
+            node.store.root.processes.clear_node()
             assert len(body) == size
 
     asyncio.run(main())

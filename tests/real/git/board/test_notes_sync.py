@@ -103,7 +103,7 @@ from megalfs.engine.store.root import Root
 root = Root.open(Path.home() / ".megalfs", create=False)
 repos = Repos(root)
 (repo,) = [each for each in repos.all() if each.name == "tiny"]
-author = load_note_author(root, root.load_or_create_key())
+author = load_note_author(root, root.identity.load_or_create_key())
 known = [note for note in repos.notes(repo).all() if note.pubkey == author.pubkey]
 before = len(known)
 for number in range(500):

@@ -418,7 +418,7 @@ def test_a_trusted_signature_skips_the_proof(new_person: NewPerson) -> None:
     source.write_bytes(data)
     false = FORGERIES["state"](manifest_of(source), data).manifest
     adopt(ann.root, source, false)
-    private = Root.open(ann.root, create=False).load_key()
+    private = Root.open(ann.root, create=False).identity.load_key()
     assert private is not None
     with Store(Root.open(ann.root, create=False)) as store:
         store.add_manifest(false, [sign_manifest(private, false.id)])

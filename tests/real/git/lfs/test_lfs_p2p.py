@@ -724,7 +724,7 @@ def test_a_writer_cannot_push_a_file_that_only_the_owner_may_pull(trio, is_priva
     place, source = HostPort.parse(bob.with_node().addr), f"127.0.0.1:{ann.node_running.ready['port']}"
 
     async def offer():
-        key = Root.open(eve.root, create=False).load_or_create_key()
+        key = Root.open(eve.root, create=False).identity.load_or_create_key()
         remote = await open_stream(key, NodeKey.parse(bob.key), PUT, "work", addresses=[place])
         try:
             await remote.stream.send(encode({"oid": oid_of(secret), "size": len(secret), "http": [source]}))

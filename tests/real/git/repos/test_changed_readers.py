@@ -62,7 +62,7 @@ def shared(node, path, *options):
 
 @asynccontextmanager
 async def stream_to(node, user, service, subject):
-    key, places = root_of(user).load_or_create_key(), [HostPort.parse(node.addr)]
+    key, places = root_of(user).identity.load_or_create_key(), [HostPort.parse(node.addr)]
     remote = await open_stream(key, NodeKey.parse(node.key), service, subject, addresses=places)
     try:
         yield remote.stream
@@ -591,7 +591,7 @@ def test_merging_a_mail_does_not_bring_back_the_commit_that_it_names(people):
     state = shared(ann.start(), path)
     mail = mail_of(f"{NEW_FILE}--- /dev/null\n+++ b/copy\n@@ -0,0 +1 @@\n+x\n")
     draft = Draft(MAIL, mail.content, (("t", "root"), ("commit", removed), ("parent-commit", base)))
-    author = load_note_author(root_of(bob), root_of(bob).load_or_create_key())
+    author = load_note_author(root_of(bob), root_of(bob).identity.load_or_create_key())
     with closing(Repos(root_of(ann))) as repos:
         note = repos.notes(repos.find(state.repo)).write(author, draft)
     ann.megalfs.run("patch", "merge", note.id[:8], cwd=path)

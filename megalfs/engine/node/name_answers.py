@@ -1,0 +1,131 @@
+"""Answers questions about names and short ids, from other nodes and over HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Set
+from functools import partial
+
+from megalfs.config import Settings
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.cluster import Cluster
+from megalfs.engine.net.threads import for_asker
+from megalfs.engine.node.record_questions import mark_of
+from megalfs.engine.protocol.names import SignedName
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.swarm.announcer import Announcer
+from megalfs.engine.swarm.calls import Asker, Calls
+from megalfs.engine.swarm.questions import (
+    MARK_BYTES,
+    NEWS_BYTES_MAX,
+    Meant,
+    NameUpdates,
+    Records,
+    WantedMeaning,
+    WantedName,
+    WantedNews,
+)
+from megalfs.errors import NotFoundError
+
+
+class NameAnswers:
+    """What one node knows about names: its stored records, and those announced to it as a tracker."""
+
+    def __init__(
+        self,
+        store: Store,
+        settings: Settings,
+        announcer: Announcer,
+        *,
+        own_key: NodeKey,
+        cluster: Cluster,
+        readable: Callable[[NodeKey | None, Iterable[Oid]], list[Oid]],
+    ) -> None:
+        """
+        Args:
+            readable: those of the blobs that a node may read.
+        """
+        self._store = store
+        self._settings = settings
+        self._announcer = announcer
+        self._own_key = own_key
+        self._cluster = cluster
+        self._readable = readable
+
+    def serve(self, calls: Calls) -> None:
+        """Registers the handlers for the requests of other nodes."""
+        calls.serve("names", WantedName, self._names)
+        calls.serve("news", WantedNews, self._news)
+        calls.serve("meaning", WantedMeaning, self._meaning)
+
+    def names_of(
+        self,
+        name: str,
+        *,
+        asker: NodeKey | None,
+        keys: Set[NodeKey] = frozenset(),
+        is_any: bool = False,
+    ) -> list[SignedName]:
+        """Returns this node's own record of a name, and the records of trusted keys. Blocks.
+
+        Args:
+            asker: gets only records of blobs that it may read.
+            keys: also return the records of these keys that were announced to this tracker.
+            is_any: also return some announced records of any other key.
+        """
+        own = {self._own_key, *self._settings.trusted_keys}
+        local = [signed for key in sorted(own) if (signed := self._store.name(key, name)) is not None]
+        if not self._cluster.has(asker):
+            local = self._announcer.shareable(local)
+        announced = (
+            self._announcer.names(name, keys=keys, is_any=is_any, asker=asker) if keys or is_any else []
+        )
+        stored = {signed.key: signed.record.seq for signed in local}
+        newer = [signed for signed in announced if signed.record.seq > stored.get(signed.key, -1)]
+        newer.sort(key=lambda signed: signed.record.seq)  # a name may be in the public and the private table
+        found = {signed.key: signed for signed in local + newer}.values()
+        return [signed for signed in found if self._readable(asker, [signed.record.oid])]
+
+    def meaning_of(self, digits: str, asker: NodeKey | None) -> Meant:
+        """Returns the blob whose oid starts with `digits`, and its local file name. Blocks.
+
+        Raises:
+            NotFoundError: no blob that `asker` may read matches, or several do.
+        """
+        found = self._readable(asker, self._store.index.oids(digits.lower()))
+        blob = self._store.find(found[0]) if len(found) == 1 else None
+        if blob is None:
+            raise NotFoundError(f"{len(found) or 'no'} blobs begin with {digits} here")
+        paths = [*blob.directories, *(place.path for place in blob.places)]
+        name = paths[0].name if paths else str(blob.oid)
+        return Meant(str(blob.oid), name, "tree" if blob.directories else "blob")
+
+    async def _names(self, asker: Asker, wanted: WantedName) -> Records:
+        keys = {NodeKey(key) for key in wanted.keys}
+        found = await for_asker(
+            partial(self.names_of, wanted.name, asker=asker.key, keys=keys, is_any=wanted.is_any)
+        )
+        return Records([signed.encode() for signed in found[:NAMES_PER_ANSWER_MAX]])
+
+    async def _news(self, asker: Asker, wanted: WantedNews) -> NameUpdates:
+        return await for_asker(self._find_news, asker, wanted)
+
+    def _find_news(self, asker: Asker, wanted: WantedNews) -> NameUpdates:
+        keys = {NodeKey(key) for key in wanted.keys}
+        known = {wanted.known[at : at + MARK_BYTES] for at in range(0, len(wanted.known), MARK_BYTES)}
+        news, size = NameUpdates([], 0), 0
+        for number, name in enumerate(wanted.names):
+            found = self.names_of(name, asker=asker.key, keys=keys, is_any=wanted.is_any)
+            for signed in found[:NAMES_PER_ANSWER_MAX]:
+                record = signed.encode()
+                if mark_of(record) not in known:
+                    news.records.append((number, record))
+                    size += len(record)
+            news.count = number + 1
+            if size > NEWS_BYTES_MAX:
+                break
+        return news
+
+    async def _meaning(self, asker: Asker, wanted: WantedMeaning) -> Meant:
+        return await for_asker(self.meaning_of, wanted.digits, asker.key)

@@ -1,0 +1,220 @@
+"""The records of the node, pulls and trackers that run on a root. Other processes find them there."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import threading
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from megalfs.engine.disk.files import (
+    Json,
+    map_os_errors,
+    overwrite_json,
+    read_json,
+    unlock,
+    write_json,
+)
+from megalfs.engine.disk.owner import Owner
+from megalfs.errors import (
+    BusyError,
+    SpaceError,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+LOCK = "node.lock"
+_recording = threading.RLock()  # the nodes of one process run in separate threads
+_held: dict[Path, int] = {}  # the locks that this process holds
+
+
+class RunningNode(Struct, frozen=True):
+    """The node that runs on a root, as `node.json` tells other processes."""
+
+    owner: Owner
+    http_port: int
+    quic_port: int
+    listen: str
+    reached: tuple[str, ...] = ()  # addresses at which peers have reached it, nearest first
+
+
+class Processes:
+    """The process records in a host's directory. `Root.processes` makes one."""
+
+    def __init__(
+        self, host: Path, machine: str, *, is_shared: bool, is_read_only: Callable[[], bool]
+    ) -> None:
+        self._host = host
+        self._machine = machine
+        self._is_shared = is_shared
+        self._is_read_only = is_read_only
+
+    def write_node(
+        self, *, listen: str, http_port: int, quic_port: int = 0, reached: tuple[str, ...] = ()
+    ) -> None:
+        """Tells other processes where this one listens, and where others reach it.
+
+        Raises:
+            BusyError: another live process runs a node on this root.
+        """
+        with _recording:
+            running = self.read_node()
+            if running is not None and running.owner != Owner.here(self._machine):
+                raise BusyError(
+                    f"a node runs on this root already (pid {running.owner.pid})", hint="megalfs node stop"
+                )
+            if not self._is_shared and not _hold(self._host):
+                raise BusyError(
+                    "a node of another container runs on this root already", hint="stop that first"
+                )
+            path = self._node if running is None or running.listen == listen else self._further_node(listen)
+            record = self._record(listen, http_port, quic_port, reached)
+            try:
+                _write_record(path, record)
+            except SpaceError as error:
+                try:
+                    if not path.exists():
+                        self._spare.replace(path)
+                    overwrite_json(path, record)
+                except OSError:
+                    raise error from None
+
+    def _record(
+        self, listen: str, http_port: int, quic_port: int = 0, reached: tuple[str, ...] = ()
+    ) -> dict[str, Json]:
+        ports: dict[str, Json] = {"listen": listen, "http_port": http_port, "quic_port": quic_port}
+        return {"owner": Owner.here(self._machine).to_json(), **ports, "reached": list(reached)}
+
+    def write_pull(self, *, listen: str, http_port: int) -> Path:
+        """Records where other processes can query this pull's progress. The file is removed when it ends."""
+        path = self._host / f"pull-{os.getpid()}.json"
+        _write_record(path, self._record(listen, http_port))
+        return path
+
+    def read_pulls(self) -> list[RunningNode]:
+        """The pulls that run on this root. Records of killed pulls are removed."""
+        return self._read_all("pull-*.json")
+
+    def write_tracker(self, *, listen: str, http_port: int) -> Path:
+        """As `write_pull`, for a tracker. Several may run beside the node."""
+        path = self._host / f"tracker-{os.getpid()}.json"
+        _write_record(path, self._record(listen, http_port))
+        return path
+
+    def read_trackers(self) -> list[RunningNode]:
+        """The trackers that run on this root."""
+        return self._read_all("tracker-*.json")
+
+    def _read_all(self, pattern: str) -> list[RunningNode]:
+        found = []
+        for path in sorted(self._host.glob(pattern)):
+            running = self._read_running(path)
+            if running is not None:
+                found.append(running)
+            elif not self._is_read_only():
+                path.unlink(missing_ok=True)
+        return found
+
+    def read_node(self) -> RunningNode | None:
+        """The node that runs on this root, or None. The record of a killed node is ignored."""
+        return self._read_running(self._node)
+
+    def read_nodes(self) -> list[RunningNode]:
+        """As `read_node`, followed by the further nodes that its process runs on this root."""
+        with _recording:
+            return list(filter(None, [self.read_node(), *self._read_all("node-*.json")]))
+
+    def _read_running(self, path: Path) -> RunningNode | None:
+        document = read_json(path)
+        if document is None:
+            return None
+        owner = Owner.from_json(document.get("owner"))
+        listen, http, quic = (document.get(name) for name in ("listen", "http_port", "quic_port"))
+        if owner is None or not (isinstance(listen, str) and isinstance(http, int) and isinstance(quic, int)):
+            return None
+        reached = document.get("reached")
+        elsewhere = tuple(map(str, reached)) if isinstance(reached, list) else ()
+        return (
+            RunningNode(owner, http, quic, listen, elsewhere)
+            if owner.is_alive(Owner.here(self._machine))
+            else None
+        )
+
+    def clear_node(self, listen: str | None = None) -> None:
+        """Forgets this process's node at `listen`, or the one in `node.json`. The process's next node replaces it."""
+        with _recording:
+            own = [each.listen for each in self.read_nodes() if each.owner == Owner.here(self._machine)]
+            if own and listen not in {None, own[0]}:
+                self._further_node(str(listen)).unlink(missing_ok=True)
+            elif len(own) > 1:
+                self._further_node(own[1]).replace(self._node)
+            else:
+                if own:
+                    try:
+                        self._node.replace(self._spare)
+                    except OSError:  # a full directory may take no new name
+                        self._node.unlink(missing_ok=True)
+                if (lock := _held.pop(self._host, None)) is not None:
+                    unlock(lock)
+                    os.close(lock)
+
+    def _further_node(self, listen: str) -> Path:
+        return self._host / f"node-{os.getpid()}-{listen.encode().hex()}.json"
+
+    @property
+    def _node(self) -> Path:
+        return self._host / "node.json"
+
+    @property
+    def _spare(self) -> Path:
+        return self._host / "node.spare"
+
+
+def _write_record(path: Path, record: dict[str, Json]) -> None:
+    with map_os_errors(f"cannot write {str(path)!r}"):
+        write_json(path, record)
+
+
+def is_in_use(path: Path) -> bool:
+    """Whether a node with another machine id runs on a root, as far as this process can tell."""
+    document = read_json(path / "node.json")
+    owner = None if document is None else Owner.from_json(document.get("owner"))
+    if owner is None:
+        return False
+    here = Owner.here(owner.machine)
+    if owner.boot != here.boot:  # it ran before this boot, or on the disk's previous machine
+        return False
+    if owner.pid_namespace == here.pid_namespace:
+        return owner.is_alive(here) is True
+    lock = path / LOCK
+    return not lock.exists() or not _hold(path, tries=True)
+
+
+def _hold(host: Path, *, tries: bool = False) -> bool:
+    """Locks a root for this process's node. False if another process has the lock. Only for local disks.
+
+    Args:
+        tries: only test whether the lock is free.
+    """
+    if host in _held:
+        return True
+    fd = os.open(host / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(fd)
+        return False
+    except OSError:  # a file system without locks
+        os.close(fd)
+        return True
+    if tries:
+        unlock(fd)
+        os.close(fd)
+    else:
+        _held[host] = fd
+    return True
