@@ -24,7 +24,7 @@ MAKE_VENV := python=$$(scripts/bootstrap) && { $(BIN)/python -c 'import pip' 2>/
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-real test-nfs test-long check format wheels bench bench-swarm soak sim fuzz sanitize clean
+.PHONY: help setup demo test test-real test-nfs test-long check format reference wheels bench bench-swarm soak sim fuzz sanitize clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -37,7 +37,7 @@ $(BASE): pyproject.toml setup.py $(C_FILES)
 	@$(MAKE_VENV)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile 'setuptools>=77'
 	@echo "megalfs: installing its libraries and compiling its kernels; this takes about a minute, once"
-	@MEGALFS_PURE=1 $(BIN)/python -m pip install --disable-pip-version-check --no-compile --no-build-isolation \
+	@MEGALFS_PURE=1 $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-build-isolation \
 		--config-settings editable_mode=compat --editable .
 	@touch $@
 
@@ -89,6 +89,9 @@ check: $(READY)  ## format, lint, types, layers
 format: $(READY)  ## format the code, and apply the linter's automatic fixes
 	$(BIN)/ruff format $(CHECKED)
 	$(BIN)/ruff check --fix $(CHECKED)
+
+reference: $(DEPS)  ## regenerate the pages on commands, settings and metrics in docs/reference
+	$(BIN)/python scripts/reference.py
 
 wheels: $(DEPS)  ## dist/: a wheel for each installed Python, tested in its own environment
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check 'megalfs[release]'

@@ -38,7 +38,7 @@ __all__ = ["lan"]
 
 DOCUMENTS = [
     path
-    for path in (REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").glob("*.md")))
+    for path in (REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md")))
     if "```console" in (text := path.read_text(encoding="utf-8")) and "<!-- typed by tests/real" not in text
 ]
 PROMPT = re.compile(r"(?:<!-- )?(?P<machine>[a-z][a-z0-9]*)\$ (?P<command>.*?)(?: -->)?")

@@ -101,7 +101,7 @@ def test_a_pull_obeys_settings_like_flags(new_node: Callable[[str], Megalfs]) ->
 def test_settings_that_the_pages_show_are_right(tmp_path: Path) -> None:
     shown = [
         block
-        for page in (CONFIGS.parent / "docs").glob("*.md")
+        for page in (CONFIGS.parent / "docs").rglob("*.md")
         for block in re.findall(r"```toml\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL)
     ]
     assert shown

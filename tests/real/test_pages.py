@@ -11,7 +11,7 @@ __all__ = ["dht", "lan"]
 
 
 def test_dht_page(lan: Lan, dht: RealDht) -> None:
-    page, server = REPOSITORY / "docs" / "dht.md", GitServer(lan)
+    page, server = REPOSITORY / "docs/git/dht.md", GitServer(lan)
     environ = server.environ | {"GIT_PROGRESS_DELAY": "600"}  # git adds a line for a checkout that is slow
     for name in ("alice", "bob", "carol"):
         settings = user(lan[name], **environ).home / ".config" / "megalfs" / "config.toml"
@@ -23,4 +23,4 @@ def test_dht_page(lan: Lan, dht: RealDht) -> None:
 def test_anonymous_page(lan: Lan) -> None:
     user(lan["alice"])
     start_socks(user(lan["bob"]), "127.0.0.1", 9050)
-    test_transcripts.test_transcript(REPOSITORY / "docs" / "anonymous.md", lan)
+    test_transcripts.test_transcript(REPOSITORY / "docs/git/anonymous.md", lan)

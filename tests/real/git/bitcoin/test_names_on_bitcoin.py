@@ -114,7 +114,7 @@ def test_the_commands_of_the_docs_page_work(
             bitcoin.wait_for_transaction()
             bitcoin.mine(6)
 
-    type_page(isolated, "names.md", mine)
+    type_page(isolated, "git/names.md", mine)
 
 
 def test_a_front_runner_loses(bitcoin: Bitcoin, watcher: Callable[[str], Machine]) -> None:

@@ -126,7 +126,7 @@ def test_the_page(isolated: Lan, synapse: Synapse, front: SocialFront, ann: Mach
     (ann.home / "matrix-token").write_text(synapse.token)
     (ann.home / "mastodon-token").write_text(front.token)
     start(ann)
-    type_page(isolated, "notices.md")
+    type_page(isolated, "git/notices.md")
     for posts in (lambda: synapse.notices(room), lambda: front.statuses):
         assert wait_for(posts, "Crashes") == ["new issue: Crashes on empty input (Ann)"]
 

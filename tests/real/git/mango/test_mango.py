@@ -157,7 +157,7 @@ def refs(user: Machine, directory: str = "w") -> str:
 
 def test_the_page(isolated: Lan, servers: Servers, new_user: Callable[..., Machine]) -> None:
     ann, _ = new_user("ann"), new_user("bob")
-    type_page(isolated, "mango.md", lambda command: command.startswith("URL=") and servers.fund(ann))
+    type_page(isolated, "git/mango.md", lambda command: command.startswith("URL=") and servers.fund(ann))
 
 
 def test_push_clone_fetch_and_delete(

@@ -1,0 +1,29 @@
+"""The generated pages of docs/reference match the code."""
+
+from __future__ import annotations
+
+import re
+import runpy
+
+import pytest
+from processes import REPOSITORY
+
+from megalfs.cli.arguments import EXAMPLES
+from megalfs.config import KEYS
+
+
+def written(name: str) -> str:
+    return (REPOSITORY / "docs" / "reference" / f"{name}.md").read_text(encoding="utf-8")
+
+
+def test_the_pages_are_current(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "20")
+    for name, text in runpy.run_path(str(REPOSITORY / "scripts" / "reference.py"))["pages"]().items():
+        assert written(name) == text, f"docs/reference/{name}.md is stale: run `make reference`"
+
+
+def test_the_pages_are_complete() -> None:
+    assert set(re.findall(r"^#+ megalfs (.+)", written("commands"), re.MULTILINE)) >= EXAMPLES.keys()
+    assert set(re.findall(r"^\| `(\w+)`", written("settings"), re.MULTILINE)) == KEYS.keys()
+    alerts = (REPOSITORY / "deploy" / "alerts.yaml").read_text(encoding="utf-8")
+    assert set(re.findall(r"megalfs_\w+", alerts)) <= set(re.findall(r"megalfs_\w+", written("metrics")))
