@@ -4,7 +4,10 @@ The input is all-MiniLM-L6-v2 (fp32), and the same weights rounded. Each call ta
 is CPU time of all threads, best of several rounds, with all contenders interleaved. The floor is the entropy of the
 whole model's exponents, with sign and mantissa uncompressed.
 
-    python bench/bench_codec.py [--mib 32] [--rounds 3]
+The second table has differences of real versions, in calls of 192 KiB as on a lane: two fine-tunes from the Hub, and
+the steps that `training_steps.py` has written to a directory. The rivals get their buffers anew for each call.
+
+    python bench/bench_codec.py [--mib 32] [--rounds 3] [--steps DIRECTORY] [--only-differences]
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import json
 import struct
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -25,6 +28,11 @@ from common import machine, table
 import megalfs_ext
 
 CALL_BYTES = 1 << 20
+DIFFERENCE_BYTES = 192 << 10
+FINE_TUNES = (
+    ("HuggingFaceTB/SmolLM2-135M", "HuggingFaceTB/SmolLM2-135M-Instruct"),
+    ("distilbert/distilbert-base-uncased", "distilbert/distilbert-base-uncased-finetuned-sst-2-english"),
+)
 Encode = Callable[[memoryview], object]
 Decode = Callable[[object], object]
 
@@ -164,25 +172,83 @@ def rivals(element: str) -> list[Contender]:
     return found
 
 
-def tuned_rows(size: int) -> list[list[str]]:
-    """bf16 weights with added noise, encoded as deltas from the originals."""
-    words = np.concatenate(tensors()).view("<u4")[: size // 2]
-    base = (words + 0x8000 >> 16).astype("<u2")
-    rng, rows = np.random.default_rng(1), []
-    out, back = bytearray(megalfs_ext.encoded_size_max(base.nbytes)), bytearray(base.nbytes)
-    for deviation in (1e-5, 5e-5, 2e-4):
-        noisy = (base.astype("<u4") << 16).view("<f4") + rng.normal(0, deviation, len(base)).astype("<f4")
-        new = (noisy.view("<u4") + 0x8000 >> 16).astype("<u2")
-        started = time.process_time()
-        used = megalfs_ext.encode_weights(new, out, base=base)
-        encoded = time.process_time()
-        megalfs_ext.decode_weights(memoryview(out)[:used], back, base=base)
-        decoded = time.process_time()
-        if back != new.tobytes():
-            raise SystemExit("not the bytes that it was given")
-        speeds = [base.nbytes / seconds / 1e9 for seconds in (encoded - started, decoded - encoded)]
-        rows.append([f"{deviation:g}", f"{used / base.nbytes:.3f}", *(f"{speed:.2f}" for speed in speeds)])
-    return rows
+def numbers_of(path: Path) -> dict[str, np.ndarray]:
+    """The float tensors of a safetensors file, as unsigned integers."""
+    data = np.fromfile(path, "u1")
+    (size,) = struct.unpack("<Q", data[:8])
+    types = {"BF16": "<u2", "F16": "<u2", "F32": "<u4"}
+    return {
+        name: data[8 + size :][slice(*each["data_offsets"])].view(types[each["dtype"]])
+        for name, each in json.loads(bytes(data[8 : 8 + size])).items()
+        if each.get("dtype") in types
+    }
+
+
+def planes_of(old: np.ndarray, new: np.ndarray) -> np.ndarray:
+    """The zigzag distances of two versions, one plane for each byte."""
+    top = 8 * old.itemsize - 1
+    signed = [each.view(f"<i{old.itemsize}") for each in (old, new)]
+    before, after = (each ^ (each >> top & (1 << top) - 1) for each in signed)
+    up = after - before
+    return np.ascontiguousarray((up << 1 ^ up >> top).view("u1").reshape(-1, old.itemsize).T)
+
+
+def difference_rows(name: str, base: Path, path: Path) -> Iterator[list[str]]:
+    """Compares the codecs on the tensors that two files share."""
+    import zstandard
+
+    packer, unpacker = zstandard.ZstdCompressor(level=1), zstandard.ZstdDecompressor()
+    out, back = memoryview(bytearray(2 * DIFFERENCE_BYTES)), np.empty(DIFFERENCE_BYTES, "u1")
+
+    def decode(encoded: memoryview, old: np.ndarray) -> np.ndarray:
+        megalfs_ext.decode_weights(encoded, back[: len(old)], base=old)
+        return back[: len(old)]
+
+    codecs = {
+        "megalfs": (lambda old, new: out[: megalfs_ext.encode_difference(new, out, old)[0]], decode),
+        "megalfs, to an older node": (
+            lambda old, new: out[: megalfs_ext.encode_weights(new, out, base=old)],
+            decode,
+        ),
+        "XOR, zstd -1": (
+            lambda old, new: packer.compress(old ^ new),
+            lambda encoded, old: np.frombuffer(unpacker.decompress(encoded), "u1") ^ old,
+        ),
+    }
+    olds = numbers_of(base)
+    pairs = [(olds[key], new) for key, new in numbers_of(path).items() if key in olds]
+    size, totals = sum(new.nbytes for _, new in pairs), {codec: np.zeros(3) for codec in codecs}
+    for pair in pairs:
+        for at in range(0, pair[0].nbytes, DIFFERENCE_BYTES):
+            for codec, (encode, restore) in codecs.items():
+                old, new = (
+                    each.view("u1")[at : at + DIFFERENCE_BYTES].copy() for each in pair
+                )  # as if just read
+                started = time.thread_time()
+                encoded = encode(old, new)
+                halfway = time.thread_time()
+                decoded = restore(encoded, old)
+                totals[codec] += len(encoded), halfway - started, time.thread_time() - halfway
+                if not np.array_equal(decoded, new):
+                    raise SystemExit(f"{codec}: not the bytes that it was given")
+    for codec, (sent, *seconds) in totals.items():
+        yield [name, codec, f"{sent / size:.4f}", *(f"{size / each / 1e9:.2f}" for each in seconds)]
+    planes = sum(len(packer.compress(plane)) for pair in pairs for plane in planes_of(*pair))
+    yield [name, "distances in byte planes, zstd -1", f"{planes / size:.4f}", "", ""]
+
+
+def versions(steps: Path | None) -> Iterator[tuple[str, Path, Path]]:
+    """A name, the base and the new file."""
+    from huggingface_hub import hf_hub_download
+
+    if steps is None:
+        print("skipped: training steps (--steps)", file=sys.stderr)
+    else:
+        yield "one step", steps / "v0/model.safetensors", steps / "v1/model.safetensors"
+        yield "three steps", steps / "v0/model.safetensors", steps / "v3/model.safetensors"
+    for pair in FINE_TUNES:
+        base, tuned = (Path(hf_hub_download(repo, "model.safetensors")) for repo in pair)
+        yield pair[1].partition("/")[2], base, tuned
 
 
 def main() -> None:
@@ -190,9 +256,11 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--mib", type=int, default=32)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--steps", type=Path)
+    parser.add_argument("--only-differences", action="store_true")
     args = parser.parse_args()
     rows = []
-    for each in samples(args.mib << 20):
+    for each in [] if args.only_differences else samples(args.mib << 20):
         kernels = [name for name in megalfs_ext.kernels("weights") if name != "reference"]
         contenders = [*map(megalfs, reversed(kernels)), *rivals(each.name)]
         for _ in range(args.rounds):
@@ -211,9 +279,17 @@ def main() -> None:
                 ]
             )
     print(machine())
-    print(table(["weights", "floor", "codec", "of the bytes", "encode GB/s", "decode GB/s"], rows))
-    print()
-    print(table(["noise added", "of the bytes", "encode GB/s", "decode GB/s"], tuned_rows(args.mib << 20)))
+    if rows:
+        print(
+            table(["weights", "floor", "codec", "of the bytes", "encode GB/s", "decode GB/s"], rows),
+            end="\n\n",
+        )
+    try:
+        rows = [row for each in versions(args.steps) for row in difference_rows(*each)]
+    except (ImportError, OSError) as error:  # no zstandard, or no Hub
+        print(f"skipped: differences ({error})", file=sys.stderr)
+    else:
+        print(table(["versions", "codec", "of the bytes", "encode GB/s", "decode GB/s"], rows))
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from megalfs_ext import reference, reference_weights
+from megalfs_ext import reference, reference_differences, reference_weights
 from megalfs_ext._buffers import view_of
 
 if TYPE_CHECKING:
@@ -350,8 +350,8 @@ def encode_weights(
         out: a writable buffer of at least `encoded_size_max` bytes that does not overlap the input.
         element: the safetensors type: BF16, F16, F32, F8_E4M3 or F8_E5M2. None detects it from the data.
         lead: bytes before the first whole number; less than the size of a number.
-        base: the same range of an older version, which the decoder also has. With it, slightly fine-tuned weights
-            shrink to about a tenth.
+        base: the same range of an older version, which the decoder also has. Every release decodes the result;
+            `encode_difference` makes a shorter one.
 
     Raises:
         ValueError: an invalid element or lead, a wrong size of `out` or `base`, or a kernel that cannot run.
@@ -360,9 +360,7 @@ def encode_weights(
         raise ValueError(f"invalid lead of {lead} bytes for the element type {element}")
     if element is not None and element not in reference_weights.ELEMENTS:
         raise ValueError(f"unknown element type {element!r}")
-    target = view_of(out).cast("B")
-    if len(target) < encoded_size_max(view_of(buffer).nbytes):
-        raise ValueError(f"out has {len(target)} bytes, too few to encode {view_of(buffer).nbytes} bytes")
+    target = _room_for(buffer, out)
     if _is_reference("weights", kernel):
         encoded = reference_weights.encode(buffer, element or "", lead, base)
         target[: len(encoded)] = encoded
@@ -370,17 +368,44 @@ def encode_weights(
     return _kernels.encode_weights(buffer, target, base, element or "", lead, kernel)
 
 
+def encode_difference(
+    buffer: BufferLike, out: BufferLike, base: BufferLike, *, kernel: str | None = None
+) -> tuple[int, bool]:
+    """Compresses any bytes against an older version, in forms that older releases cannot decode.
+
+    `out` and `base` are as for `encode_weights`. Where the base does not help, a block is compressed on its own.
+
+    Returns:
+        The number of bytes written to `out`, and whether the decoder needs the base.
+
+    Raises:
+        ValueError: a wrong size of `out` or `base`, or a kernel that cannot run.
+    """
+    if not _is_reference("weights", kernel):
+        return _kernels.encode_difference(buffer, out, base, kernel)
+    encoded, uses_base = reference_differences.encode(buffer, base)
+    _room_for(buffer, out)[: len(encoded)] = encoded
+    return len(encoded), uses_base
+
+
+def _room_for(buffer: BufferLike, out: BufferLike) -> memoryview:
+    target = view_of(out).cast("B")
+    if len(target) < encoded_size_max(view_of(buffer).nbytes):
+        raise ValueError(f"out has {len(target)} bytes, too few to encode {view_of(buffer).nbytes} bytes")
+    return target
+
+
 def decode_weights(
     encoded: BufferLike, out: BufferLike, *, base: BufferLike | None = None, kernel: str | None = None
 ) -> None:
-    """Decompresses the output of `encode_weights` into `out`. Both calls must get the same base.
+    """Decompresses the output of `encode_weights` or `encode_difference` into `out`, with the same base.
 
     Raises:
         ValueError: the input does not decode to exactly the size of `out`, or the kernel cannot run. The content
             of `out` is then undefined.
     """
     if _is_reference("weights", kernel):
-        reference_weights.decode(encoded, out, base)
+        reference_weights.decode(encoded, out, base, reference_differences.decode_form)
     else:
         _kernels.decode_weights(encoded, out, base, kernel)
 

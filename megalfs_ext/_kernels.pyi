@@ -73,6 +73,9 @@ def encode_weights(
     kernel: str | None,
     /,
 ) -> int: ...
+def encode_difference(
+    buffer: BufferLike, out: BufferLike, base: BufferLike, kernel: str | None, /
+) -> tuple[int, bool]: ...
 def decode_weights(
     encoded: BufferLike, out: BufferLike, base: BufferLike | None, kernel: str | None, /
 ) -> None: ...

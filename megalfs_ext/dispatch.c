@@ -58,13 +58,16 @@ const blake3_kernel BLAKE3_KERNELS[] = {
 };
 const weights_kernel WEIGHTS_KERNELS[] = {
     {.name = "portable", .split = weights_split_portable, .join = weights_join_portable,
-     .deepen = weights_deepen_portable, .raise = weights_raise_portable, .count = weights_count_portable},
+     .deepen = weights_deepen_portable, .raise = weights_raise_portable, .count = weights_count_portable,
+     .differ = weights_differ_portable, .pack = weights_pack_portable, .unpack = weights_unpack_portable},
     {.name = "avx2",
      ON_X86(.split = weights_split_avx2, .join = weights_join_avx2, .deepen = weights_deepen_avx2,
-            .raise = weights_raise_avx2, .count = weights_count_avx2, .can_run = weights_avx2_can_run)},
+            .raise = weights_raise_avx2, .count = weights_count_avx2, .differ = weights_differ_avx2,
+            .pack = weights_pack_avx2, .unpack = weights_unpack_avx2, .can_run = weights_avx2_can_run)},
     {.name = "vbmi2",
      ON_X86(.split = weights_split_vbmi2, .join = weights_join_vbmi2, .deepen = weights_deepen_vbmi2,
-            .raise = weights_raise_vbmi2, .count = weights_count_vbmi2, .can_run = weights_vbmi2_can_run)},
+            .raise = weights_raise_vbmi2, .count = weights_count_vbmi2, .differ = weights_differ_vbmi2,
+            .pack = weights_pack_vbmi2, .unpack = weights_unpack_vbmi2, .can_run = weights_vbmi2_can_run)},
 };
 
 #define LENGTH(array) (sizeof(array) / sizeof *(array))
@@ -108,18 +111,24 @@ enum { SHA256_SAMPLE = 2 << 10, SHA256_MESSAGE = 2 << 10 }; /* for two lanes, an
 enum { WEIGHTS_SAMPLE = 8 << 10, WEIGHTS_SAMPLE_MAX = WEIGHTS_SAMPLE + 1 };
 
 /* Encodes and decodes noise in which every second byte is distributed like an exponent: each value is half as
- * frequent as the one before.  */
-static size_t run_weights(size_t index, weights_element element, const uint8_t *sample, uint8_t *encoded,
-                          uint8_t *decoded)
+ * frequent as the one before. Each element type has a round. Two more rounds have a base that differs in a few
+ * numbers, and in all.  */
+enum { WEIGHTS_ROUNDS = WEIGHTS_ELEMENTS + 2 };
+
+static size_t run_weights(size_t index, unsigned round, const uint8_t *sample, uint8_t *encoded, uint8_t *decoded)
 {
-    uint8_t numbers[WEIGHTS_SAMPLE];
+    uint8_t numbers[WEIGHTS_SAMPLE], base[WEIGHTS_SAMPLE];
     for (size_t i = 0; i < sizeof numbers; i += 2) {
         numbers[i] = sample[i];
-        numbers[i + 1] = (uint8_t)(60 - __builtin_ctz(sample[i + 1] | 0x80u));
+        base[i] = numbers[i] ^ (round == WEIGHTS_ELEMENTS ? sample[i + 1] < 4 : sample[i + 1] >> 1);
+        base[i + 1] = numbers[i + 1] = (uint8_t)(60 - __builtin_ctz(sample[i + 1] | 0x80u));
     }
+    const weights_kernel *kernel = &WEIGHTS_KERNELS[index];
     slice bytes = {numbers, sizeof numbers - 5};
-    size_t size = weights_encode(&WEIGHTS_KERNELS[index], bytes, NULL, element, 0, encoded);
-    weights_decode(&WEIGHTS_KERNELS[index], (slice){encoded, size}, NULL, decoded, bytes.size);
+    bool uses_base;
+    size_t size = round < WEIGHTS_ELEMENTS ? weights_encode(kernel, bytes, NULL, (weights_element)round, 0, encoded)
+                                           : weights_encode_difference(kernel, bytes, base, encoded, &uses_base);
+    weights_decode(kernel, (slice){encoded, size}, base, decoded, bytes.size);
     return size;
 }
 
@@ -195,8 +204,8 @@ static void answer_of(stage which, size_t index, const uint8_t *sample, uint8_t 
         answer_searching(&SHA256_KERNELS[index], sample, end + sizeof states + (SHA256_LANES + 1) * SHA256_DIGEST);
     } else if (which == STAGE_WEIGHTS) {
         uint8_t encoded[WEIGHTS_SAMPLE_MAX], decoded[WEIGHTS_SAMPLE] = {0};
-        for (weights_element element = WEIGHTS_PLAIN; element < WEIGHTS_ELEMENTS; element++) {
-            size_t size = run_weights(index, element, sample, encoded, decoded);
+        for (unsigned round = 0; round < WEIGHTS_ROUNDS; round++) {
+            size_t size = run_weights(index, round, sample, encoded, decoded);
             for (size_t i = 0; i < size + sizeof decoded; i++) {
                 uint8_t *sum = &answer[i % ANSWER_BYTES];
                 *sum = (uint8_t)(3 * *sum + (i < size ? encoded[i] : decoded[i - size]));

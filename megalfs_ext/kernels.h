@@ -270,7 +270,7 @@ int blake3_join(const blake3_kernel *kernel, const uint8_t *cvs, size_t count, u
 
 /* ---- weights: compression for transfer ----  */
 
-/* DESIGN.md has the format, reference_weights.py defines it.  */
+/* reference_weights.py and reference_differences.py define the format.  */
 enum { WEIGHTS_BLOCK = 64 << 10, WEIGHTS_FIELDS_MAX = 4, WEIGHTS_GROUP = 64 };
 typedef enum {
     WEIGHTS_PLAIN,
@@ -299,6 +299,25 @@ typedef size_t weights_raise_fn(const uint8_t *low, const uint8_t *high, size_t 
 /* Counts the bits that are set in both planes.  */
 typedef size_t weights_count_fn(const uint8_t *low, const uint8_t *high, size_t groups);
 
+/* Compares whole groups of bytes, and writes a 64-bit mask for each. A number of `width` bytes that differs sets
+ * the bit of its first byte. Returns the number of set bits.  */
+typedef size_t weights_differ_fn(const uint8_t *old, const uint8_t *new, size_t groups, size_t width,
+                                 uint8_t *masks);
+
+/* How distances between numbers of `bits` bits are measured. The low `kept` bits take no part. Of the other bits,
+ * `sign` is the position of the highest, `all` is their mask, and a negative number's rank flips `magnitude`.  */
+typedef struct {
+    uint32_t bits, kept, sign, all, magnitude, exponent_shift, exponent_mask;
+} weights_ruler;
+
+/* Split each distance into a symbol for its length and its lower bits (pack), and apply both to the base (unpack).
+ * Both return the end of the bit stream. pack writes up to 8 bytes past it. unpack returns NULL for invalid
+ * input.  */
+typedef uint8_t *weights_pack_fn(weights_ruler ruler, const uint8_t *old, const uint8_t *new, size_t count,
+                                 uint8_t *symbols, uint8_t *stream);
+typedef const uint8_t *weights_unpack_fn(weights_ruler ruler, const uint8_t *old, const uint8_t *symbols,
+                                         size_t count, slice stream, uint8_t *new);
+
 typedef struct {
     const char *name;
     weights_split_fn *split; /* NULL: not compiled in */
@@ -306,6 +325,9 @@ typedef struct {
     weights_deepen_fn *deepen;
     weights_raise_fn *raise;
     weights_count_fn *count;
+    weights_differ_fn *differ;
+    weights_pack_fn *pack;
+    weights_unpack_fn *unpack;
     bool (*can_run)(void);
 } weights_kernel;
 
@@ -314,6 +336,9 @@ weights_join_fn weights_join_portable, weights_join_avx2, weights_join_vbmi2;
 weights_deepen_fn weights_deepen_portable, weights_deepen_avx2, weights_deepen_vbmi2;
 weights_raise_fn weights_raise_portable, weights_raise_avx2, weights_raise_vbmi2;
 weights_count_fn weights_count_portable, weights_count_avx2, weights_count_vbmi2;
+weights_differ_fn weights_differ_portable, weights_differ_avx2, weights_differ_vbmi2;
+weights_pack_fn weights_pack_portable, weights_pack_avx2, weights_pack_vbmi2;
+weights_unpack_fn weights_unpack_portable, weights_unpack_avx2, weights_unpack_vbmi2;
 bool weights_avx2_can_run(void), weights_vbmi2_can_run(void);
 
 /* No encoding is longer than this.  */
@@ -326,6 +351,10 @@ static inline size_t weights_size_max(size_t size)
  * data. `base` is NULL, or a buffer of the same size that the decoder also has.  */
 size_t weights_encode(const weights_kernel *kernel, slice bytes, const uint8_t *base, weights_element element,
                       size_t lead, uint8_t *encoded);
+/* As weights_encode with a base, but with the forms that older releases cannot decode. Sets `uses_base` if the
+ * decoder needs the base.  */
+size_t weights_encode_difference(const weights_kernel *kernel, slice bytes, const uint8_t *base, uint8_t *encoded,
+                                 bool *uses_base);
 /* Returns NULL if `encoded` decodes to exactly `size` bytes, or else an error message.  */
 const char *weights_decode(const weights_kernel *kernel, slice encoded, const uint8_t *base, uint8_t *bytes,
                            size_t size);

@@ -784,6 +784,36 @@ exit:
     return result;
 }
 
+static PyObject *py_encode_difference(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    PyObject *result = NULL;
+    Py_buffer buffer = {0}, out = {0}, base = {0};
+    size_t index, size = 0;
+    bool uses_base = false;
+    const char *name;
+    if (!PyArg_ParseTuple(arguments, "y*w*y*z:encode_difference", &buffer, &out, &base, &name)) {
+        return NULL;
+    }
+    if (need_size(&base, (size_t)buffer.len, "base") < 0 || find_kernel(STAGE_WEIGHTS, name, &index) < 0) {
+        goto exit;
+    }
+    if ((size_t)out.len < weights_size_max((size_t)buffer.len)) {
+        PyErr_Format(PyExc_ValueError, "out has %zd bytes, too few to encode %zd bytes", out.len, buffer.len);
+        goto exit;
+    }
+    slice bytes = {buffer.buf, (size_t)buffer.len};
+    CALL_WITHOUT_GIL(buffer.len, size = weights_encode_difference(&WEIGHTS_KERNELS[index], bytes, base.buf, out.buf,
+                                                                  &uses_base));
+    result = size || !buffer.len ? Py_BuildValue("nO", (Py_ssize_t)size, uses_base ? Py_True : Py_False)
+                                 : PyErr_NoMemory();
+exit:
+    PyBuffer_Release(&base);
+    PyBuffer_Release(&out);
+    PyBuffer_Release(&buffer);
+    return result;
+}
+
 static PyObject *py_decode_weights(PyObject *module, PyObject *arguments)
 {
     (void)module;
@@ -877,6 +907,7 @@ static PyMethodDef METHODS[] = {
     {"chain_update", py_chain_update, METH_VARARGS, NULL},
     {"chain_scan", py_chain_scan, METH_VARARGS, NULL},
     {"encode_weights", py_encode_weights, METH_VARARGS, NULL},
+    {"encode_difference", py_encode_difference, METH_VARARGS, NULL},
     {"decode_weights", py_decode_weights, METH_VARARGS, NULL},
     {"chain_loop", py_chain_loop, METH_VARARGS, NULL},
     {"kernel_states", py_kernel_states, METH_VARARGS, NULL},

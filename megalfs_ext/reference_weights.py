@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from megalfs_ext._buffers import view_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from megalfs_ext._buffers import BufferLike
 
@@ -24,7 +24,7 @@ DISTINCT_MAX: Final = 64
 LEVEL_BITS, LEVEL_BITS_LOOK = 24, 1
 LOOK_PLACES, LOOK_NUMBERS, LOOK_BYTES_MIN = 4, 32, 2048
 AS_IT_IS, LEVEL, ONE_SYMBOL = range(3)
-AGAINST_BASE, MANY_STEPS = 0x80, 255
+AGAINST_BASE, HAS_FORM, MANY_STEPS = 0x80, 0xC0, 255
 
 # Element types by their safetensors names: bytes per number, and bits per field. The first field is the exponent.
 # The sign is the highest bit of the second field.
@@ -35,7 +35,12 @@ ELEMENTS: Final = {
     "F8_E4M3": (1, (4, 2, 2)),
     "F8_E5M2": (1, (5, 1, 2)),
 }
-_NAMES = ("", *ELEMENTS)  # indexed by the type in a block's first byte; 0 is a raw block
+NAMES = ("", *ELEMENTS)  # indexed by the type in a block's first byte; 0 is a raw block
+
+
+def width_of(element: str) -> int:
+    """The bytes of one number. Data without an element type consists of bytes."""
+    return ELEMENTS[element][0] if element else 1
 
 
 def _fields(number: int, width: int, bits: Sequence[int]) -> list[int]:
@@ -50,12 +55,12 @@ def _fields(number: int, width: int, bits: Sequence[int]) -> list[int]:
 
 
 def _number(fields: Sequence[int], bits: Sequence[int]) -> int:
-    sign = fields[1] >> bits[1] - 1
-    number = sign << bits[0] | fields[0]
-    for i, each in enumerate(bits[1:]):
-        kept = each - (i == 0)
-        number = number << kept | fields[i + 1] & (1 << kept) - 1
-    return number
+    """Joins fields. An invalid symbol that is too wide spills into the higher bits, as it does in the kernels."""
+    sign = fields[1] >> bits[1] - 1 & 1
+    number = (sign << bits[0] | fields[0]) << bits[1] - 1 | fields[1] & (1 << bits[1] - 1) - 1
+    for field, each in zip(fields[2:], bits[2:], strict=True):
+        number = number << each | field
+    return number & (1 << sum(bits)) - 1
 
 
 def _ranked(symbols: Iterable[int]) -> list[tuple[int, int]]:
@@ -105,7 +110,8 @@ def _sample(symbols: bytes) -> bytes:
     return b"".join(symbols[LINE * i : LINE * (i + 1)] for i in range(0, lines, step))
 
 
-def _encode_field(symbols: bytes) -> bytes:
+def encode_field(symbols: bytes) -> bytes:
+    """The levels of a field, and its remainder."""
     out, depth = bytearray(), 0
     while not symbols or symbols.strip(symbols[:1]):
         _, levels = _plan(_ranked(_sample(symbols)), LEVEL_BITS)
@@ -122,18 +128,19 @@ def _encode_field(symbols: bytes) -> bytes:
     return bytes(out) + bytes([ONE_SYMBOL, symbols[0]])
 
 
-def _numbers(block: bytes, width: int, lead: int) -> list[int]:
+def numbers_in(block: bytes, width: int, lead: int) -> list[int]:
+    """The whole numbers of a block."""
     end = len(block) - (len(block) - lead) % width
     return [int.from_bytes(block[i : i + width], "little") for i in range(lead, end, width)]
 
 
-def _look(block: bytes) -> tuple[str, int]:
+def look(block: bytes) -> tuple[str, int]:
     """Guesses the element type and the lead that compress best. The type is "" for other data."""
     all_bits = LOOK_PLACES * LOOK_NUMBERS * 32
     least, best = all_bits - all_bits // 20, ("", 0)
     for name, (width, bits) in ELEMENTS.items():
         for lead in range(width if len(block) >= LOOK_BYTES_MIN else 0):
-            numbers = _numbers(block, width, lead)
+            numbers = numbers_in(block, width, lead)
             step = len(numbers) // LOOK_PLACES
             seen = [
                 _fields(numbers[place * step + i], width, bits)
@@ -148,15 +155,16 @@ def _look(block: bytes) -> tuple[str, int]:
     return best
 
 
-def _encode_block(block: bytes, element: str, lead: int) -> bytes | None:
+def encode_block(block: bytes, element: str, lead: int) -> bytes | None:
+    """A block without a base; None if it does not compress."""
     if not element or len(block) < lead + ELEMENTS[element][0]:
         return None
     width, bits = ELEMENTS[element]
-    numbers = [_fields(number, width, bits) for number in _numbers(block, width, lead)]
+    numbers = [_fields(number, width, bits) for number in numbers_in(block, width, lead)]
     end = lead + len(numbers) * width
-    out = bytes([_NAMES.index(element) | lead << 4]) + block[:lead] + block[end:]
+    out = bytes([NAMES.index(element) | lead << 4]) + block[:lead] + block[end:]
     for i in range(len(bits)):
-        out += _encode_field(bytes(fields[i] for fields in numbers))
+        out += encode_field(bytes(fields[i] for fields in numbers))
     return out if len(out) <= len(block) else None
 
 
@@ -173,70 +181,80 @@ def _steps(old: int, new: int, width: int) -> int:
     return 2 * (all_bits - up) + 1 if up >> 8 * width - 1 else 2 * up
 
 
-def _encode_steps(block: bytes, base: bytes, element: str, lead: int) -> bytes | None:
+def encode_steps(olds: Sequence[int], news: Sequence[int], element: str) -> bytes:
     """Encodes the steps from each number of the base, with one field per exponent of the base."""
-    if not element or len(block) < lead + ELEMENTS[element][0]:
-        return None
     width, bits = ELEMENTS[element]
-    numbers = _numbers(block, width, lead)
     classes: dict[int, bytearray] = {}
     many = bytearray()
-    for old, new in zip(_numbers(base, width, lead), numbers, strict=True):
+    for old, new in zip(olds, news, strict=True):
         steps = _steps(old, new, width)
         classes.setdefault(_fields(old, width, bits)[0], bytearray()).append(min(steps, MANY_STEPS))
         if steps >= MANY_STEPS:
             many += steps.to_bytes(width, "little")
+    return b"".join(encode_field(bytes(classes[exponent])) for exponent in sorted(classes)) + many
+
+
+def _encode_against(block: bytes, base: bytes, element: str, lead: int) -> bytes | None:
+    if not element or len(block) < lead + ELEMENTS[element][0]:
+        return None
+    width = ELEMENTS[element][0]
+    numbers = numbers_in(block, width, lead)
     end = lead + len(numbers) * width
-    out = bytes([_NAMES.index(element) | lead << 4 | AGAINST_BASE]) + block[:lead] + block[end:]
-    out += b"".join(_encode_field(bytes(classes[exponent])) for exponent in sorted(classes)) + many
+    out = bytes([NAMES.index(element) | lead << 4 | AGAINST_BASE]) + block[:lead] + block[end:]
+    out += encode_steps(numbers_in(base, width, lead), numbers, element)
     return out if len(out) <= len(block) else None
 
 
 def _encode_best(block: bytes, base: bytes | None, element: str, lead: int) -> bytes | None:
-    steps = None if base is None else _encode_steps(block, base, element, lead)
+    steps = None if base is None else _encode_against(block, base, element, lead)
     if steps is not None and len(steps) <= len(block) // 2:
         return steps
-    alone = _encode_block(block, element, lead)
+    alone = encode_block(block, element, lead)
     return steps if steps is not None and (alone is None or len(steps) < len(alone)) else alone
 
 
 def encode(buffer: BufferLike, element: str, lead: int, base: BufferLike | None = None) -> bytes:
     """Encodes all blocks. With element "", it detects the type from the data."""
     data = bytes(view_of(buffer).cast("B"))
-    known = None if base is None else _as_large(base, len(data))
+    known = None if base is None else as_large(base, len(data))
     out, before, kind = bytearray(), 0, (element, lead)
     for at in range(0, len(data), BLOCK_BYTES):
         block = data[at : at + BLOCK_BYTES]
         old = None if known is None else known[at : at + BLOCK_BYTES]
         encoded = _encode_best(block, old, *kind)
         if not element and (encoded is None or len(encoded) > before + BLOCK_BYTES // 32):
-            kind = _look(block)
+            kind = look(block)
             encoded = _encode_best(block, old, *kind)
         before = len(encoded or b"")
         out += encoded or b"\0" + block
     return bytes(out)
 
 
-def _as_large(base: BufferLike, size: int) -> bytes:
+def as_large(base: BufferLike, size: int) -> bytes:
+    """The bytes of a base. Raises ValueError unless it has this size."""
     known = bytes(view_of(base).cast("B"))
     if len(known) != size:
         raise ValueError(f"base must be {size} bytes, not {len(known)}")
     return known
 
 
-class _Reader:
+class Reader:
+    """A position in an encoding."""
+
     def __init__(self, data: bytes) -> None:
         self.data = data
         self.at = 0
 
     def take(self, size: int) -> bytes:
+        """The next bytes. Raises ValueError past the end."""
         if size > len(self.data) - self.at:
             raise ValueError("invalid encoded weights")
         self.at += size
         return self.data[self.at - size : self.at]
 
 
-def _decode_field(source: _Reader, count: int) -> bytes:
+def decode_field(source: Reader, count: int) -> bytes:
+    """The symbols of a field."""
     levels: list[tuple[bytes, list[int]]] = []
     while (kind := source.take(1)[0]) == LEVEL:
         if len(levels) == LEVELS_MAX:
@@ -258,11 +276,12 @@ def _decode_field(source: _Reader, count: int) -> bytes:
     return symbols
 
 
-def _decode_steps(source: _Reader, base: bytes, element: str) -> bytes:
+def decode_steps(source: Reader, base: bytes, element: str) -> bytes:
+    """The numbers that result from the steps of `encode_steps`."""
     width, bits = ELEMENTS[element]
-    numbers = _numbers(base, width, 0)
+    numbers = numbers_in(base, width, 0)
     exponents = [_fields(number, width, bits)[0] for number in numbers]
-    fields = {each: iter(_decode_field(source, exponents.count(each))) for each in sorted(set(exponents))}
+    fields = {each: iter(decode_field(source, exponents.count(each))) for each in sorted(set(exponents))}
     out = bytearray()
     for number, exponent in zip(numbers, exponents, strict=True):
         steps = next(fields[exponent])
@@ -274,32 +293,45 @@ def _decode_steps(source: _Reader, base: bytes, element: str) -> bytes:
     return bytes(out)
 
 
-def _decode_fields(source: _Reader, count: int, element: str) -> bytes:
+def _decode_fields(source: Reader, count: int, element: str) -> bytes:
     width, bits = ELEMENTS[element]
-    planes = [_decode_field(source, count) for _ in bits]
+    planes = [decode_field(source, count) for _ in bits]
     return b"".join(_number(fields, bits).to_bytes(width, "little") for fields in zip(*planes, strict=True))
 
 
-def decode(encoded: BufferLike, out: BufferLike, base: BufferLike | None = None) -> None:
-    """Decodes into `out`. Raises ValueError for invalid input."""
+def decode(
+    encoded: BufferLike,
+    out: BufferLike,
+    base: BufferLike | None,
+    decode_form: Callable[[Reader, bytes, str], bytes],
+) -> None:
+    """Decodes into `out`. Raises ValueError for invalid input.
+
+    Args:
+        decode_form: as `decode_steps`, for a block that states its form.
+    """
     target = view_of(out).cast("B")
-    known = None if base is None else _as_large(base, len(target))
-    source = _Reader(bytes(view_of(encoded).cast("B")))
+    known = None if base is None else as_large(base, len(target))
+    source = Reader(bytes(view_of(encoded).cast("B")))
     for at in range(0, len(target), BLOCK_BYTES):
         size = min(BLOCK_BYTES, len(target) - at)
         head = source.take(1)[0]
         if not head:
             target[at : at + size] = source.take(size)
             continue
-        kind, lead, is_steps = head & 15, head >> 4 & 7, head >= AGAINST_BASE
-        if not 0 < kind < len(_NAMES) or lead >= min(ELEMENTS[_NAMES[kind]][0], size):
+        kind, lead, mode = head & 15, head >> 4 & 3, head & HAS_FORM
+        if kind >= len(NAMES) or mode not in (0, AGAINST_BASE, HAS_FORM) or not (kind or mode == HAS_FORM):
             raise ValueError("invalid encoded weights")
-        count, tail = divmod(size - lead, ELEMENTS[_NAMES[kind]][0])
+        width = width_of(NAMES[kind])
+        if lead >= min(width, size):
+            raise ValueError("invalid encoded weights")
+        count, tail = divmod(size - lead, width)
         around = source.take(lead + tail)
-        if not is_steps:
-            numbers = _decode_fields(source, count, _NAMES[kind])
+        if not mode:
+            numbers = _decode_fields(source, count, NAMES[kind])
         elif known is not None:
-            numbers = _decode_steps(source, known[at + lead : at + size - tail], _NAMES[kind])
+            decode_numbers = decode_form if mode == HAS_FORM else decode_steps
+            numbers = decode_numbers(source, known[at + lead : at + size - tail], NAMES[kind])
         else:
             raise ValueError("these encoded weights need their base")
         target[at : at + size] = around[:lead] + numbers + around[lead:]

@@ -2,7 +2,7 @@
  * of the next level, eight at a time. A table has the shuffle for each of the 256 masks.
  *
  * pext and pdep would need no table, but they take a hundred cycles on Zen 1 and 2.  */
-#include "weights_fields.h"
+#include "weights_distances.h"
 
 #if MEGALFS_X86
 #include <immintrin.h>
@@ -117,5 +117,35 @@ TARGET size_t weights_raise_avx2(const uint8_t *low, const uint8_t *high, size_t
         next += __builtin_popcount(is_deeper);
     }
     return (size_t)(next - deeper);
+}
+
+TARGET size_t weights_differ_avx2(const uint8_t *old, const uint8_t *new, size_t groups, size_t width,
+                                  uint8_t *masks)
+{
+    size_t count = 0;
+    for (size_t at = 0; at < groups * WEIGHTS_GROUP; at += WEIGHTS_GROUP) {
+        uint64_t equal = 0;
+        for (size_t i = 0; i < WEIGHTS_GROUP; i += 32) {
+            __m256i x = _mm256_loadu_si256((const __m256i *)(old + at + i));
+            __m256i y = _mm256_loadu_si256((const __m256i *)(new + at + i));
+            equal |= (uint64_t)(uint32_t)_mm256_movemask_epi8(_mm256_cmpeq_epi8(x, y)) << i;
+        }
+        uint64_t mask = numbers_among(~equal, width);
+        store_le64(masks + at / 8, mask);
+        count += (size_t)__builtin_popcountll(mask);
+    }
+    return count;
+}
+
+TARGET uint8_t *weights_pack_avx2(weights_ruler ruler, const uint8_t *old, const uint8_t *new, size_t count,
+                                  uint8_t *symbols, uint8_t *stream)
+{
+    return distances_pack(ruler, old, new, count, symbols, stream);
+}
+
+TARGET const uint8_t *weights_unpack_avx2(weights_ruler ruler, const uint8_t *old, const uint8_t *symbols,
+                                          size_t count, slice stream, uint8_t *new)
+{
+    return distances_unpack(ruler, old, symbols, count, stream, new);
 }
 #endif

@@ -7,7 +7,7 @@
  *
  * The histogram of a sample chooses the digits. A misleading sample never loses data. The encoding contains no
  * counts that could be forged: the planes determine the number of symbols in the next level.  */
-#include "weights_fields.h"
+#include "weights_blocks.h"
 
 #include <stdlib.h>
 
@@ -20,30 +20,22 @@ enum {
     LOOK_PLACES = 4,
     LOOK_NUMBERS = 32,
     LOOK_BYTES_MIN = 2048,
-    AGAINST_BASE = 0x80, /* in a block's first byte */
-    MANY_STEPS = 255,    /* escape in a field of steps: the full value follows the fields */
+    MANY_STEPS = 255, /* escape in a field of steps: the full value follows the fields */
 };
 
 const char *const WEIGHTS_NAMES[WEIGHTS_ELEMENTS] = {"", "BF16", "F16", "F32", "F8_E4M3", "F8_E5M2"};
 
-typedef struct {
-    uint8_t *planes[WEIGHTS_FIELDS_MAX], *deeper[2], *memory;
-} scratch;
-
-/* Allocates buffers for one block of an input of `size` bytes. Kernels may access one group past each buffer.  */
-static bool scratch_open(scratch *room, size_t size)
+bool scratch_open(scratch *room, size_t size)
 {
-    size_t part = (size < WEIGHTS_BLOCK ? size : WEIGHTS_BLOCK) + WEIGHTS_GROUP;
-    uint8_t *next = room->memory = malloc((WEIGHTS_FIELDS_MAX + 2) * part);
-    if (!next) {
-        return false;
+    size_t part = (groups_of(size < WEIGHTS_BLOCK ? size : WEIGHTS_BLOCK) + 1) * WEIGHTS_GROUP;
+    uint8_t **parts[] = {&room->planes[0], &room->planes[1], &room->planes[2], &room->planes[3], &room->deeper[0],
+                         &room->deeper[1], &room->old,       &room->new,       &room->trial,     &room->masks};
+    const size_t count = sizeof parts / sizeof *parts;
+    room->memory = malloc(count * part);
+    for (size_t i = 0; room->memory && i < count; i++) {
+        *parts[i] = room->memory + i * part;
     }
-    for (unsigned i = 0; i < WEIGHTS_FIELDS_MAX; i++, next += part) {
-        room->planes[i] = next;
-    }
-    room->deeper[0] = next;
-    room->deeper[1] = next + part;
-    return true;
+    return room->memory;
 }
 
 /* The tag before a level, or before the remainder after the last level.  */
@@ -105,11 +97,6 @@ static uint32_t plan_levels(const ranking *ranks, uint32_t level_bits, uint8_t w
     return bits[0];
 }
 
-static size_t groups_of(size_t count)
-{
-    return (count + WEIGHTS_GROUP - 1) / WEIGHTS_GROUP;
-}
-
 static void sample_symbols(const uint8_t *symbols, size_t count, uint32_t seen[256])
 {
     /* Uses four histograms. Adjacent symbols are often equal, and increments of one counter wait for each other.  */
@@ -158,9 +145,8 @@ static size_t deepen(const weights_kernel *kernel, const uint8_t *symbols, size_
     return found;
 }
 
-/* Returns the end of the output, or NULL if it would pass `end`.  */
-static uint8_t *encode_field(const weights_kernel *kernel, const uint8_t *symbols, size_t count, uint8_t *out,
-                             const uint8_t *end, scratch *room)
+uint8_t *encode_field(const weights_kernel *kernel, const uint8_t *symbols, size_t count, uint8_t *out,
+                      const uint8_t *end, scratch *room)
 {
     unsigned levels = 0;
     while (!is_one_symbol(symbols, count)) {
@@ -203,21 +189,6 @@ static uint8_t *encode_field(const weights_kernel *kernel, const uint8_t *symbol
 }
 
 typedef struct {
-    const uint8_t *at, *end;
-} reader;
-
-/* The next `size` bytes, or NULL.  */
-static const uint8_t *take(reader *from, size_t size)
-{
-    if (size > (size_t)(from->end - from->at)) {
-        return NULL;
-    }
-    const uint8_t *bytes = from->at;
-    from->at += size;
-    return bytes;
-}
-
-typedef struct {
     const uint8_t *digits, *low, *high;
     size_t count;
     uint8_t low_last[8], high_last[8]; /* a partial last group, padded with zeros */
@@ -241,10 +212,8 @@ static size_t open_level(const weights_kernel *kernel, level *now)
     return deeper;
 }
 
-/* Returns a pointer to the `count` symbols of a field, in `room` or in the encoding itself. NULL means invalid
- * input.  */
-static const uint8_t *decode_field(const weights_kernel *kernel, reader *from, size_t count, uint8_t *plane,
-                                   scratch *room)
+const uint8_t *decode_field(const weights_kernel *kernel, reader *from, size_t count, uint8_t *plane,
+                            scratch *room)
 {
     level levels[LEVELS_MAX];
     unsigned depth = 0;
@@ -293,16 +262,6 @@ static const uint8_t *decode_field(const weights_kernel *kernel, reader *from, s
 
 /* ---- a block ------------------------------------------------------------------------------------------- */
 
-typedef struct {
-    weights_element element;
-    size_t lead; /* bytes before the first whole number */
-} alignment;
-
-static size_t width_of(weights_element element)
-{
-    return WEIGHTS_FORMATS[element].bits / 8;
-}
-
 /* Estimates from a sample how many bits a block needs with this element type and lead. The result is scaled to
  * 32-bit numbers, so that types can be compared.  */
 static uint32_t look_at(slice bytes, alignment as)
@@ -327,8 +286,7 @@ static uint32_t look_at(slice bytes, alignment as)
     return bits * (32 / format.bits);
 }
 
-/* Guesses the element type and the lead that compress best.  */
-static alignment look(slice bytes)
+alignment look(slice bytes)
 {
     alignment best = {WEIGHTS_PLAIN, 0};
     uint32_t all = LOOK_PLACES * LOOK_NUMBERS * 32, least = all - all / 20; /* must save 5 % to be worth it */
@@ -350,10 +308,9 @@ static size_t count_of(alignment as, size_t size)
     return as.element == WEIGHTS_PLAIN || size < as.lead ? 0 : (size - as.lead) / width_of(as.element);
 }
 
-/* Writes a block's first byte, and the bytes before and after its whole numbers. Returns the end of the output.  */
-static uint8_t *begin_block(slice block, alignment as, uint8_t kind, uint8_t *out)
+uint8_t *begin_block(slice block, alignment as, uint8_t kind, uint8_t *out)
 {
-    size_t tail = block.size - as.lead - count_of(as, block.size) * width_of(as.element);
+    size_t tail = (block.size - as.lead) % width_of(as.element);
     *out++ = (uint8_t)(as.element | as.lead << 4 | kind);
     memcpy(out, block.bytes, as.lead);
     memcpy(out + as.lead, block.bytes + block.size - tail, tail);
@@ -484,40 +441,36 @@ static size_t next_many(const uint8_t *steps, size_t at, size_t count)
 }
 
 /* The same change is many steps for a small number and few for a large one. So the steps go into one field per
- * exponent of the base, which both ends know. The return value is that of encode_block.  */
-static size_t encode_steps(const weights_kernel *kernel, slice block, const uint8_t *base, alignment as,
-                           uint8_t *out, scratch *room)
+ * exponent of the base, which both ends know.  */
+uint8_t *encode_steps(const weights_kernel *kernel, const uint8_t *old, const uint8_t *new,
+                      weights_element element, size_t count, uint8_t *out, const uint8_t *end, scratch *room)
 {
-    size_t count = count_of(as, block.size), width = width_of(as.element);
-    if (!count) {
-        return 0;
-    }
-    const uint8_t *old = base + as.lead, *new = block.bytes + as.lead, *end = out + block.size;
+    const size_t width = width_of(element);
     uint8_t *symbols = room->planes[0], *exponents = room->planes[1], *steps = room->planes[2];
 #define FIND(each)                                                 \
     exponents_as(WEIGHTS_FORMATS[each], old, count, exponents),    \
         steps_as(WEIGHTS_FORMATS[each], old, new, count, steps)
-    FOR_EACH_ELEMENT(as.element, FIND)
+    FOR_EACH_ELEMENT(element, FIND)
 #undef FIND
     classes found = classify(exponents, count);
     sort_steps(&found, exponents, count, steps, symbols);
-    uint8_t *at = begin_block(block, as, AGAINST_BASE, out);
+    uint8_t *at = out;
     for (unsigned i = 0; at && i < 256; symbols += found.counts[i++]) {
         at = found.counts[i] ? encode_field(kernel, symbols, found.counts[i], at, end, room) : at;
     }
-    const unsigned bits = WEIGHTS_FORMATS[as.element].bits;
+    const unsigned bits = WEIGHTS_FORMATS[element].bits;
     for (size_t i = next_many(steps, 0, count); at && i < count; i = next_many(steps, i + 1, count)) {
         if ((size_t)(end - at) < width) {
-            return 0;
+            return NULL;
         }
         number_store(at, 0, bits, steps_between(number_load(old, i, bits), number_load(new, i, bits), bits));
         at += width;
     }
-    return at ? (size_t)(at - out) : 0;
+    return at;
 }
 
-static bool decode_steps(const weights_kernel *kernel, reader *from, const uint8_t *base, weights_element element,
-                         size_t count, uint8_t *numbers, scratch *room)
+bool decode_steps(const weights_kernel *kernel, reader *from, const uint8_t *base, weights_element element,
+                  size_t count, uint8_t *numbers, scratch *room)
 {
     uint8_t *sorted = room->planes[0], *exponents = room->planes[1], *steps = room->planes[2];
 #define FIND(each) exponents_as(WEIGHTS_FORMATS[each], base, count, exponents)
@@ -549,8 +502,7 @@ static bool decode_steps(const weights_kernel *kernel, reader *from, const uint8
     return true;
 }
 
-/* Returns the number of bytes written, or 0 if the block does not compress.  */
-static size_t encode_block(const weights_kernel *kernel, slice block, alignment as, uint8_t *out, scratch *room)
+size_t encode_block(const weights_kernel *kernel, slice block, alignment as, uint8_t *out, scratch *room)
 {
     size_t count = count_of(as, block.size);
     if (!count) {
@@ -565,16 +517,29 @@ static size_t encode_block(const weights_kernel *kernel, slice block, alignment 
     return at ? (size_t)(at - out) : 0;
 }
 
+/* As encode_block, with the steps from a base.  */
+static size_t encode_against(const weights_kernel *kernel, slice block, const uint8_t *base, alignment as,
+                             uint8_t *out, scratch *room)
+{
+    size_t count = count_of(as, block.size);
+    if (!count) {
+        return 0;
+    }
+    uint8_t *at = begin_block(block, as, AGAINST_BASE, out);
+    at = encode_steps(kernel, base + as.lead, block.bytes + as.lead, as.element, count, at, out + block.size, room);
+    return at ? (size_t)(at - out) : 0;
+}
+
 /* Encodes a block on its own or as a difference to the base, whichever is better.  */
 static size_t encode_best(const weights_kernel *kernel, slice block, const uint8_t *base, alignment as,
                           uint8_t *out, scratch *room)
 {
-    size_t steps = base ? encode_steps(kernel, block, base, as, out, room) : 0;
+    size_t steps = base ? encode_against(kernel, block, base, as, out, room) : 0;
     if (steps && steps <= block.size / 2) {
         return steps;
     }
     size_t alone = encode_block(kernel, block, as, out, room);
-    return steps && (!alone || steps < alone) ? encode_steps(kernel, block, base, as, out, room) : alone;
+    return steps && (!alone || steps < alone) ? encode_against(kernel, block, base, as, out, room) : alone;
 }
 
 size_t weights_encode(const weights_kernel *kernel, slice bytes, const uint8_t *base, weights_element element,
@@ -616,9 +581,12 @@ static bool decode_block(const weights_kernel *kernel, reader *from, const uint8
     if (!head) {
         return false;
     }
-    alignment as = {*head & 15, *head >> 4 & 7};
-    bool is_steps = *head & AGAINST_BASE;
-    if (as.element == WEIGHTS_PLAIN) {
+    alignment as = {*head & 15, *head >> 4 & 3};
+    bool is_steps = *head & AGAINST_BASE, has_form = *head >= HAS_FORM;
+    if (!is_steps && *head & HAS_FORM) {
+        return false;
+    }
+    if (as.element == WEIGHTS_PLAIN && !has_form) {
         const uint8_t *plain = as.lead || is_steps ? NULL : take(from, size);
         if (plain) {
             memcpy(bytes, plain, size);
@@ -637,6 +605,9 @@ static bool decode_block(const weights_kernel *kernel, reader *from, const uint8
     }
     memcpy(bytes, around, as.lead);
     memcpy(bytes + size - tail, around + as.lead, tail);
+    if (has_form) {
+        return decode_form(kernel, from, base + as.lead, as.element, count, bytes + as.lead, room);
+    }
     if (is_steps) {
         return decode_steps(kernel, from, base + as.lead, as.element, count, bytes + as.lead, room);
     }

@@ -1,5 +1,5 @@
 /* Digits of weights in plain C: eight symbols per step, without branches on the data.  */
-#include "weights_fields.h"
+#include "weights_distances.h"
 
 void weights_split_portable(weights_element element, const uint8_t *numbers, size_t count,
                             uint8_t *const planes[WEIGHTS_FIELDS_MAX])
@@ -75,4 +75,36 @@ size_t weights_raise_portable(const uint8_t *low, const uint8_t *high, size_t gr
         store_le64(symbols + at, eight);
     }
     return count;
+}
+
+size_t weights_differ_portable(const uint8_t *old, const uint8_t *new, size_t groups, size_t width,
+                               uint8_t *masks)
+{
+    size_t count = 0;
+    for (size_t at = 0; at < groups * WEIGHTS_GROUP; at += WEIGHTS_GROUP) {
+        uint8_t is_other[WEIGHTS_GROUP];
+        for (size_t i = 0; i < WEIGHTS_GROUP; i++) {
+            is_other[i] = old[at + i] != new[at + i];
+        }
+        uint64_t mask = 0;
+        for (size_t i = 0; i < WEIGHTS_GROUP; i += 8) {
+            mask |= bits_of(load_le64(is_other + i)) << i;
+        }
+        mask = numbers_among(mask, width);
+        store_le64(masks + at / 8, mask);
+        count += (size_t)__builtin_popcountll(mask);
+    }
+    return count;
+}
+
+uint8_t *weights_pack_portable(weights_ruler ruler, const uint8_t *old, const uint8_t *new, size_t count,
+                               uint8_t *symbols, uint8_t *stream)
+{
+    return distances_pack(ruler, old, new, count, symbols, stream);
+}
+
+const uint8_t *weights_unpack_portable(weights_ruler ruler, const uint8_t *old, const uint8_t *symbols,
+                                       size_t count, slice stream, uint8_t *new)
+{
+    return distances_unpack(ruler, old, symbols, count, stream, new);
 }

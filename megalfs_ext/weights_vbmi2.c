@@ -1,6 +1,6 @@
 /* Digits of weights with AVX-512. A mask register holds a plane of digits, and VBMI2 packs and expands bytes by
  * that mask.  */
-#include "weights_fields.h"
+#include "weights_distances.h"
 
 #if MEGALFS_X86
 #include <immintrin.h>
@@ -68,5 +68,30 @@ TARGET size_t weights_raise_vbmi2(const uint8_t *low, const uint8_t *high, size_
         next += __builtin_popcountll(is_deeper);
     }
     return (size_t)(next - deeper);
+}
+
+TARGET size_t weights_differ_vbmi2(const uint8_t *old, const uint8_t *new, size_t groups, size_t width,
+                                   uint8_t *masks)
+{
+    size_t count = 0;
+    for (size_t at = 0; at < groups * WEIGHTS_GROUP; at += WEIGHTS_GROUP) {
+        __m512i x = _mm512_loadu_si512(old + at), y = _mm512_loadu_si512(new + at);
+        uint64_t mask = numbers_among(_mm512_cmpneq_epi8_mask(x, y), width);
+        store_le64(masks + at / 8, mask);
+        count += (size_t)__builtin_popcountll(mask);
+    }
+    return count;
+}
+
+TARGET uint8_t *weights_pack_vbmi2(weights_ruler ruler, const uint8_t *old, const uint8_t *new, size_t count,
+                                   uint8_t *symbols, uint8_t *stream)
+{
+    return distances_pack(ruler, old, new, count, symbols, stream);
+}
+
+TARGET const uint8_t *weights_unpack_vbmi2(weights_ruler ruler, const uint8_t *old, const uint8_t *symbols,
+                                           size_t count, slice stream, uint8_t *new)
+{
+    return distances_unpack(ruler, old, symbols, count, stream, new);
 }
 #endif

@@ -15,7 +15,7 @@ def test_the_vbmi2_kernel_gives_what_portable_c_gives(tmp_path):
     if compiler is None:
         pytest.skip("no C compiler")
     program = tmp_path / "emulated"
-    sources = [ROOT / "megalfs_ext" / f"weights_{name}.c" for name in ("blocks", "portable")]
+    sources = [ROOT / "megalfs_ext" / f"weights_{name}.c" for name in ("blocks", "differences", "portable")]
     subprocess.run(
         [compiler, "-std=gnu11", "-O1", f"-I{ROOT / 'megalfs_ext'}", Path(__file__).with_name("weights_emulated.c"),
          *sources, "-o", program],

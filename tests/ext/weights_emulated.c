@@ -84,9 +84,11 @@ int main(void)
     enum { SIZE = 200001 };
     static uint8_t bytes[SIZE], expected[SIZE + 64], encoded[SIZE + 64], decoded[SIZE];
     const weights_kernel emulated = {"vbmi2", weights_split_vbmi2, weights_join_vbmi2, weights_deepen_vbmi2,
-                                     weights_raise_vbmi2, weights_count_vbmi2, NULL};
+                                     weights_raise_vbmi2, weights_count_vbmi2, weights_differ_vbmi2,
+                                     weights_pack_vbmi2, weights_unpack_vbmi2, NULL};
     const weights_kernel portable = {"portable", weights_split_portable, weights_join_portable,
-                                     weights_deepen_portable, weights_raise_portable, weights_count_portable, NULL};
+                                     weights_deepen_portable, weights_raise_portable, weights_count_portable,
+                                     weights_differ_portable, weights_pack_portable, weights_unpack_portable, NULL};
     slice all = {bytes, fread(bytes, 1, SIZE, stdin)};
     for (weights_element element = WEIGHTS_PLAIN; element < WEIGHTS_ELEMENTS; element++) {
         size_t size = weights_encode(&portable, all, NULL, element, 0, expected);
@@ -98,6 +100,20 @@ int main(void)
             return printf("%s: %s\n", WEIGHTS_NAMES[element], wrong ? wrong : "not what it was");
         }
         printf("%s %.4f\n", WEIGHTS_NAMES[element], (double)size / (double)all.size);
+    }
+    static uint8_t base[SIZE];
+    for (size_t gap = 1; gap < 1000; gap *= 31) {
+        for (size_t i = 0; i < all.size; i++) {
+            base[i] = bytes[i] ^ (i % gap == 0);
+        }
+        bool uses_base;
+        size_t size = weights_encode_difference(&portable, all, base, expected, &uses_base);
+        if (weights_encode_difference(&emulated, all, base, encoded, &uses_base) != size ||
+            memcmp(encoded, expected, size) ||
+            weights_decode(&emulated, (slice){encoded, size}, base, decoded, all.size) ||
+            memcmp(decoded, bytes, all.size)) {
+            return printf("a change in every %zu bytes: other bytes\n", gap);
+        }
     }
     return 0;
 }

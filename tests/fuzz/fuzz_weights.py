@@ -1,6 +1,7 @@
 """Feeds mutated encodings of weights to every kernel; `make sanitize` runs it under ASan and UBSan.
 
-Invariant: for any input, all kernels fill the buffer with the same bytes, or all refuse.
+Invariants: all kernels make the same difference, which decodes to its input. For any mutated input, all kernels fill
+the buffer with the same bytes, or all refuse. The reference takes part in short inputs.
 
     python tests/fuzz/fuzz_weights.py [--seconds 60] [--seed N]
 """
@@ -15,6 +16,7 @@ import time
 import megalfs_ext
 
 KERNELS = [name for name in megalfs_ext.kernels("weights") if name != "reference"]
+REFERENCE_BYTES_MAX = 2500
 ELEMENTS = (None, "BF16", "F16", "F32", "F8_E4M3", "F8_E5M2")
 
 
@@ -24,10 +26,34 @@ def encoded(rng: random.Random) -> tuple[bytes, bytes]:
     noise, skewed = rng.randbytes(size), rng.choices(range(40, 72), [2.0**-i for i in range(32)], k=size)
     period = rng.choice((1, 2, 4))
     raw = bytes(skewed[i] if i % period == period - 1 else noise[i] for i in range(size))
-    base = bytes(raw[i] ^ (noise[i] < 9) for i in range(size))
+    base = older(raw, period, rng)
     out = bytearray(megalfs_ext.encoded_size_max(size))
-    used = megalfs_ext.encode_weights(raw, out, rng.choice(ELEMENTS), base=rng.choice((None, base)))
-    return bytes(out[:used]), base
+    if rng.randrange(4) == 0:
+        used = megalfs_ext.encode_weights(raw, out, rng.choice(ELEMENTS), base=rng.choice((None, base)))
+        return bytes(out[:used]), base
+    made = {
+        bytes(out[: megalfs_ext.encode_difference(raw, out, base, kernel=kernel)[0]])
+        for kernel in kernels(size)
+    }
+    if len(made) != 1 or answer(min(made), base, KERNELS[-1]) != raw:
+        raise AssertionError(f"a wrong difference of {raw.hex()} to {base.hex()}")
+    return min(made), base
+
+
+def older(raw: bytes, period: int, rng: random.Random) -> bytes:
+    """A base with few or many changes, near or far, in any byte of a number, or only in the small numbers."""
+    base, lead = bytearray(raw), rng.randrange(period)
+    share, reach = rng.choice((0, 0.001, 0.02, 0.3, 1)), rng.choice((1, 3, 17, 128))
+    top_min = rng.choice((0, 0, 43))
+    for i in range(lead, len(raw) - period, rng.choice((1, period))):
+        if raw[i - i % period + period - 1] >= top_min and rng.random() < share:
+            base[i] = (base[i] + rng.randint(-reach, reach)) % 256
+    return bytes(base)
+
+
+def kernels(size: int) -> list[str]:
+    """The kernels for an input of this size."""
+    return [*KERNELS, "reference"] if size <= REFERENCE_BYTES_MAX else KERNELS
 
 
 def mutate(data: bytes, rng: random.Random) -> bytes:
@@ -62,12 +88,13 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=secrets.randbits(32))
     args = parser.parse_args()
     rng = random.Random(args.seed)
+    print(f"seed {args.seed}", flush=True)
     deadline, count, read = time.monotonic() + args.seconds, 0, 0
     while time.monotonic() < deadline:
         original, base = encoded(rng)
         for _ in range(50):
             data = mutate(original, rng)
-            answers = {answer(data, base, kernel) for kernel in KERNELS}
+            answers = {answer(data, base, kernel) for kernel in kernels(len(base))}
             if len(answers) != 1:
                 raise SystemExit(f"seed {args.seed}, input {count}: kernels differ on {data.hex()}")
             count += 1
