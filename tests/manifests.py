@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import numpy as np
 
 import megalfs_ext
@@ -10,6 +12,7 @@ from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.formats.digests import digests_from_bytes
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.profile import DEFAULT_PROFILE, Profile
+from megalfs.engine.protocol.bitfield import Bitfield
 
 
 def publish(blob: bytes, profile: Profile = DEFAULT_PROFILE) -> Manifest:
@@ -31,3 +34,11 @@ def publish(blob: bytes, profile: Profile = DEFAULT_PROFILE) -> Manifest:
 
 def noise(size: int, seed: int = 1) -> bytes:
     return np.random.default_rng(seed).bytes(size)
+
+
+def bitfield_of(size: int, runs: Iterable[tuple[int, int]]) -> Bitfield:
+    """The pieces of `runs`, each (first, count)."""
+    field = Bitfield(size)
+    for first, count in runs:
+        field.add(first, count)
+    return field

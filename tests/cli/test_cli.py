@@ -12,15 +12,23 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from helpers_p2p import P2pNode
+from msgspec.structs import replace
 from processes import Done, Megalfs, environment, wait_until
 
 from megalfs.cli.main import main, make_parser
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.store.root import Root
 from megalfs.engine.swarm.core import swarm
+from megalfs.git.repos.known_nodes import KnownNode
+from megalfs.git.repos.table import Repos
 
 NewNode = Callable[[str], Megalfs]
 HEAVY = [
@@ -69,6 +77,7 @@ print(sorted(set({HEAVY!r}) & set(sys.modules)))
     version, heavy = done.stdout.splitlines()
     assert re.fullmatch(r"megalfs \d+\.\d+\.\d+", version)
     assert heavy == "[]"
+    assert all(map(find_spec, HEAVY))
 
 
 def test_a_pull_without_clients_does_not_import_the_http_server(tmp_path: Path) -> None:
@@ -667,3 +676,28 @@ def test_debug_shows_the_traceback(megalfs: Megalfs) -> None:
 def test_errors_with_json_are_an_object(megalfs: Megalfs) -> None:
     done = megalfs.run("publish", "missing", "--json")
     assert json.loads(done.out.splitlines()[-1])["code"] == done.code == 3
+
+
+# `megalfs name set` stores the address that comes with a key.
+
+
+def test_a_node_known_by_gossip_gets_the_new_address(megalfs: Megalfs) -> None:
+    old, new = HostPort("127.0.0.1", 1), HostPort("127.0.0.1", 2)
+    heard = KnownNode(SigningKey(bytes(32)).public, "ann", (old,), (old,), "full", "1", 1000)
+    with closing(Repos(Root.open(megalfs.root, create=True))) as repos:
+        repos.nodes.put(heard)
+        repos.nodes.put_address(heard.key, new)
+        assert repos.nodes.find(heard.key) == heard, "only the user overrides a node's description"
+        for _ in range(2):
+            megalfs.ok("name", "set", "ann", f"{heard.key}@{new}")
+            assert repos.nodes.find(heard.key) == replace(heard, addresses=(new, old))
+
+
+def test_a_running_node_dials_the_new_address(tmp_path) -> None:
+    with closing(P2pNode(tmp_path / "ann")) as ann, closing(P2pNode(tmp_path / "eve")) as eve:
+        ann.share(work := ann.repository(commits=1))
+        eve.start("--bootstrap-node", ann.start().bootstrap).until("tiny", here=True)
+        ann.stop()
+        commit = ann.commit(work, "more", "text")
+        eve.megalfs.ok("name", "set", "ann", ann.start().bootstrap)
+        assert commit in eve.git("ls-remote", "p2p://ann/tiny").out

@@ -6,6 +6,7 @@ import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
+from importlib.util import find_spec
 
 import pytest
 from helpers_p2p import P2pNode
@@ -129,6 +130,7 @@ def test_issue_and_patch_commands_import_nothing_heavy(people: dict[str, P2pNode
         return {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
 
     heavy = {"asyncio", "numpy", "aiohttp", "aioquic", "http.client", "ssl", "megalfs.engine.node.node"}
+    assert all(map(find_spec, heavy))
     for start in (lambda: None, bob.start):
         start()
         bob.commit(work, "quick.txt", f"{bob.running}\n")

@@ -1,22 +1,26 @@
 """Frequent commands do no start-up work that they do not need."""
 
 import argparse
+import re
 import subprocess
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 
 import pytest
-from processes import environment
+from processes import REPOSITORY, environment
 
 from megalfs.cli.main import FAMILIES, make_parser
 
 
 def test_publish_imports_neither_asyncio_nor_numpy_nor_repositories(tmp_path):
+    unused = {"asyncio", "numpy", "megalfs.git.repos.table"}
+    assert all(map(find_spec, unused))  # a stale name would always pass
     (tmp_path / "file").write_bytes(bytes(300_000))
     code = (
         "import os, sys; from megalfs.cli.main import main;"
         "assert main(['publish', 'file'], os.environ) == 0;"
-        "print({'asyncio', 'numpy', 'megalfs.git.repos.table'} & set(sys.modules))"
+        f"print({unused} & set(sys.modules))"
     )
     environ = environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:7427"})
     done = subprocess.run(
@@ -27,6 +31,7 @@ def test_publish_imports_neither_asyncio_nor_numpy_nor_repositories(tmp_path):
 
 def test_a_pull_imports_neither_downloads_from_the_hub_nor_aiohttp():
     unused = {"megalfs.hub.pull.model", "aiohttp", "statistics"}
+    assert all(map(find_spec, unused))
     code = (
         f"import sys, megalfs.git.lfs.worktree.pull, megalfs.engine.api; print({unused} & set(sys.modules))"
     )
@@ -46,3 +51,22 @@ def test_each_family_lists_the_commands_that_it_adds():
         commands = argparse.ArgumentParser().add_subparsers()
         import_module(f"megalfs.cli.{family}").add_commands(commands)
         assert tuple(commands.choices) == names
+
+
+# Commands and nodes load mango, the registry and the bridges only when they are used.
+
+
+PROGRAM = """
+import sys, megalfs.cli.main, megalfs.git.helpers.service, megalfs.git.helpers.direct
+megalfs.cli.main.make_parser()
+print(*sys.modules)
+"""
+OPTIONAL = {"mango", "ethereum", "ipfs", "json_rpc", "bitcoin", "social", "bridge", "notices", "pack", "rlp"}
+
+
+def test_optional_parts_are_not_imported() -> None:
+    loaded = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True).split()
+    assert "megalfs.git.helpers.service" in loaded
+    assert {path.stem for path in (REPOSITORY / "megalfs").rglob("*")} >= OPTIONAL
+    ours = [name for name in loaded if re.match(r"megalfs\.(?!cli)", name)]
+    assert [name for name in ours if OPTIONAL & set(name.split("."))] == []

@@ -4,21 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 from nodes import keeper, publish, running
 from stand_in_hub import StandInHub
 
+from megalfs.config import Settings
+from megalfs.engine.api import http_server
 from megalfs.engine.chunk.tree import Tree, TreeEntry
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.node.local_node import post_machine
+from megalfs.engine.node.node import PeerNode
 from megalfs.engine.protocol.messages import Join
 from megalfs.engine.publish.ingest import publish_bytes
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
-from megalfs.errors import PolicyError
+from megalfs.errors import PolicyError, TemporaryError
 from megalfs.keep.core.keep import Version
-from megalfs.keep.versions import KeepRecords, changed_links, lead_to, remove_version
+from megalfs.keep.versions import KeepRecords, Need, changed_links, is_open, lead_to, remove_version
 
 WEIGHTS = Random(3).randbytes(200_000)
 
@@ -98,3 +106,85 @@ def test_a_restarted_node_resumes_a_hub_model_at_its_first_attempt(tmp_path: Pat
         hub.add("acme/m", {"model.bin": WEIGHTS})
         asyncio.run(fetch(hub.url, is_restart=False)).unlink()
         assert asyncio.run(fetch(hub.url, is_restart=True)).read_bytes() == WEIGHTS
+
+
+# Commands of other users, such as a Slurm job, reach the node that serves the whole machine.
+
+
+LIST = {"names": [], "who": "", "until": None, "dir": "", "again": False}
+
+
+def test_a_node_that_listens_on_one_address_is_found(tmp_path: Path) -> None:
+    async def run(store: Store) -> None:
+        settings, key = Settings(discover=False, hub_upstream=""), store.root.identity.load_or_create_key()
+        node = PeerNode(store, settings, key, services=[keeper(tmp_path / "cache")])
+        await node.start(HostPort("127.0.0.2", 0), http=http_server)
+        try:
+            theirs = Settings(listen=HostPort(node.host, node.port))
+            assert await in_daemon_thread(post_machine, theirs, "/v1/local/keep", body=LIST) == {"kept": []}
+        finally:
+            await node.close()
+
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        asyncio.run(run(store))
+
+
+def test_a_node_that_restarts_during_a_request_is_a_temporary_error() -> None:
+    """`keep --wait` goes on after this error."""
+
+    async def run() -> None:
+        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+            settings = Settings(listen=HostPort(*server.sockets[0].getsockname()))
+            with pytest.raises(TemporaryError, match="does not answer"):
+                await in_daemon_thread(post_machine, settings, "/v1/local/keep", body=LIST)
+
+    asyncio.run(run())
+
+
+# A name never links to a version that is being removed for space.
+
+
+@pytest.mark.parametrize("step", [is_open, remove_version], ids=lambda step: step.__name__)
+def test_a_rollback_waits_for_the_removal_of_a_spare_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: Callable[..., object]
+) -> None:
+    directory = tmp_path / "kept"
+
+    async def run() -> None:
+        async with running(tmp_path / "gpu", keep=("m",), keep_dir=str(directory), keep_versions=1) as node:
+            publish(node, tmp_path / "m", b"old", name="m")
+            rollback = node.store.name(node.key.public, "m")
+            old = Version(
+                name="m", directory=str(directory), oid=str(rollback.record.oid), kind="blob",
+                key=str(node.key.public), seq=1, is_whole=True,
+            )  # fmt: skip
+            new = replace(old, oid="f" * 64, seq=2)
+            Path(old.path).parent.mkdir(parents=True)
+            Path(old.path).write_bytes(b"old")
+            Path(new.path).write_bytes(b"new")
+            service = keeper(tmp_path / "cache")(node)
+            service._notes.versions = [old, new]
+            await service._arrange()
+            passes: list[asyncio.Task[None]] = []
+            was_there_at_fetch: list[bool] = []
+
+            async def to_thread(work: Callable[..., object], *args: object) -> object:
+                """Runs the work in place. The rollback arrives just before `step`."""
+                if work is step and not passes:
+                    service._follower.newest["m"] = rollback
+                    passes.append(asyncio.create_task(service._arrange()))
+                    for _ in range(10):
+                        await asyncio.sleep(0)
+                return work(*args)
+
+            with monkeypatch.context() as patch:
+                patch.setattr(asyncio, "to_thread", to_thread)
+                patch.setattr(
+                    service, "_fetch", lambda each: was_there_at_fetch.append(Path(each.path).exists())
+                )
+                assert await service._let_one_go(new, Need(disk=1))
+                await passes[0]
+            assert (directory / "m").read_bytes() == b"new"
+            assert was_there_at_fetch == [False]
+
+    asyncio.run(run())

@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 from nodes import get, keeper, publish, running, states, until, url
+from processes import environment
 
+from megalfs.cli import versions
+from megalfs.cli.main import main
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.names import NameRecord
 from megalfs.engine.store.blobs import Store
@@ -18,6 +21,7 @@ from megalfs.engine.store.name_history import read_history
 from megalfs.engine.store.naming import NAME_LIFE_S, sign_name, withdraw_name
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.partial import Partial
+from megalfs.errors import NotFoundError
 from megalfs.keep.core.keep import Version
 from megalfs.keep.holders import VersionsService
 from megalfs.keep.versions import remove_version
@@ -119,3 +123,19 @@ def test_a_first_name_signed_in_1970_is_warned_of(
         caplog.clear()
         assert not sign_name(store, MEANING).record.is_expired(time.time())
         assert not caplog.text
+
+
+# `publish --version` needs a record of the version in this user's root.
+
+
+def test_a_version_that_only_the_machines_node_knows_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Root.open(tmp_path, create=True).identity.load_or_create_key()
+    answer = {"versions": [{"oid": "a" * 64, "seq": 1, "machines": ["gpu"]}]}
+    monkeypatch.setattr(versions, "_ask", lambda *_: answer)
+    code = main(
+        ["publish", "--name", "m", "--version", "a" * 12, "--root", str(tmp_path)], environment(tmp_path)
+    )
+    assert "only another user's node has seen this version of 'm'" in capsys.readouterr().err
+    assert code == NotFoundError.exit_code

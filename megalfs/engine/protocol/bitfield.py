@@ -10,7 +10,6 @@ call on a slice costs 0.5 us.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import NamedTuple, Self
 
 import numpy as np
@@ -87,14 +86,6 @@ class Bitfield:
         field = cls(size)
         field.bits[:] = True
         field.count = size
-        return field
-
-    @classmethod
-    def from_runs(cls, size: int, runs: Iterable[tuple[int, int]]) -> Self:
-        """The pieces of `runs`, each (first, count)."""
-        field = cls(size)
-        for first, count in runs:
-            field.add(first, count)
         return field
 
     @classmethod

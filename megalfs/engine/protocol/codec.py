@@ -357,7 +357,7 @@ _READERS: dict[int, Callable[[_Payload], Message]] = {
 class Decoder:
     """Turns arbitrarily split bytes into messages.
 
-    It stops after a `Data` header, because what follows is not a frame; `take_trailing` gives that rest.
+    It stops after a `Data` header, because what follows is not a frame.
     """
 
     def __init__(self) -> None:
@@ -379,12 +379,6 @@ class Decoder:
             self._error = error
             self._buffer.clear()
             raise
-
-    def take_trailing(self) -> bytes:
-        """Removes and returns the bytes after the last decoded frame."""
-        trailing = bytes(self._buffer)
-        self._buffer.clear()
-        return trailing
 
     def _messages(self) -> list[Message]:
         messages: list[Message] = []

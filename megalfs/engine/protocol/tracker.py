@@ -191,11 +191,6 @@ class TrackerTable:
         self.evictions = 0  # how often a node's entries were dropped to make room
         self._sweep_at = 0.0
 
-    @property
-    def oid_count(self) -> int:
-        """The number of announced blobs."""
-        return len(self._holders)
-
     def announce(
         self,
         peer: TrackedPeer,

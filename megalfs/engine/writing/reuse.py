@@ -69,11 +69,6 @@ class ReusePlan(Struct, frozen=True):
         found.count = int(np.count_nonzero(found.bits))
         return found
 
-    @property
-    def bytes_planned(self) -> int:
-        """Bytes that need not be fetched when every hint holds."""
-        return int(self.manifest.lengths[self.source >= 0].sum(dtype=np.uint64))
-
     def runs(self) -> Iterator[ReuseRun]:
         """The chunks to copy, in the order of the blob, joined where both files are consecutive."""
         ends = self.offset + self.manifest.lengths

@@ -6,13 +6,15 @@ import asyncio
 import socket
 from contextlib import ExitStack, closing
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from helpers_p2p import TlsPeer
 
-from megalfs.config import Settings
+from megalfs.config import Settings, load
 from megalfs.engine.api import http_server
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import ManifestId
@@ -35,6 +37,8 @@ from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, RemoteProtocolError, TemporaryError
 from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.gossip import NEIGHBOURS_WANTED, GossipDriver
+from megalfs.git.repos.p2p import ADDRESSES_TRIED_MAX, P2p, P2pOptions
 from megalfs.git.repos.table import Repos
 
 ANN, BOB, EVE = (SigningKey(bytes([number]) * 32).public for number in (1, 2, 3))
@@ -276,3 +280,39 @@ def test_an_invitation_admits_one_key(tmp_path: Path) -> None:
         with pytest.raises(PolicyError):
             repos.access.use_invitation(repo, EVE, lambda token: token == b"t" * 32)
         assert [repos.access.may_read(key, repo) for key in (ANN, BOB, EVE)] == [True, True, False]
+
+
+# Which nodes and addresses a node dials.
+
+
+OWN, *OTHERS = (SigningKey(bytes([number]) * 32) for number in range(8))
+
+
+def test_announced_addresses_do_not_crowd_out_the_others():
+    key = OTHERS[0].public
+    given, reached, *announced = (HostPort("127.0.0.1", port) for port in range(1, 19))
+    p2p = Mock(options=P2pOptions(), _reached={key: reached})
+    p2p.nodes.return_value = [Mock(key=key, addresses=announced)]
+    p2p._repos.nodes.find().addresses = (given, *announced)
+    assert {given, reached, announced[0]} <= set(P2p.addresses_of(p2p, key)[:ADDRESSES_TRIED_MAX])
+
+
+def test_a_dialled_neighbour_counts_once(monkeypatch):
+    async def dial(key):
+        return AsyncMock(stream=AsyncMock(peer=key, receive=asyncio.Event().wait))
+
+    async def count():
+        settings, known = load(flags={}, environ={}), []
+        driver = GossipDriver(OWN, settings, bootstrap=(), dial=dial, describe_self=Mock(), rng=Random(0))
+        monkeypatch.setattr(driver.gossip, "known", lambda _: known)
+        driver._tasks.keep_running(driver._keep_neighbours)
+        for other in OTHERS:
+            known.append(Mock(key=other.public, signature=bytes(64), payload=b"x"))
+            for _ in range(5):
+                await asyncio.sleep(0)
+        found = len(driver.gossip.peers)
+        await driver.close()
+        return found
+
+    monkeypatch.setattr("megalfs.git.repos.gossip.KEEPER_S", 0)
+    assert asyncio.run(count()) == NEIGHBOURS_WANTED

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from manifests import bitfield_of
 
 from megalfs.engine.protocol.bitfield import Bitfield, Run
 from megalfs.errors import RemoteProtocolError
@@ -43,13 +44,13 @@ def test_a_bitfield_is_a_set_of_indexes(data: st.DataObject, size: int) -> None:
         assert field.count == len(model)
     assert {index for index in range(size) if field.has(index)} == model
     assert field.is_full == (len(model) == size)
-    assert Bitfield.from_runs(size, field.runs()) == field
+    assert bitfield_of(size, field.runs()) == field
     assert Bitfield.from_bytes(field.to_bytes(), size) == field
     assert field.copy() == field
 
 
 def test_runs_are_maximal() -> None:
-    field = Bitfield.from_runs(10, [(0, 2), (2, 1), (5, 1), (9, 1)])
+    field = bitfield_of(10, [(0, 2), (2, 1), (5, 1), (9, 1)])
     assert draw(field) == "xxx  x   x"
     assert field.runs() == [Run(0, 3), Run(5, 1), Run(9, 1)]
     assert Bitfield.full(3).runs() == [Run(0, 3)]

@@ -100,7 +100,7 @@ def test_messages_come_back_whole_and_byte_by_byte(messages: list[Message]) -> N
     assert repr(Decoder().feed(wire)) == repr(messages), "members of enumerations, not their numbers"
     decoder = Decoder()
     assert [one for byte in wire for one in decoder.feed(bytes([byte]))] == messages
-    assert decoder.take_trailing() == b""
+    assert decoder._buffer == b""
 
 
 @given(st.lists(not_data, max_size=2), data, st.binary(max_size=100))
@@ -112,7 +112,7 @@ def test_bytes_after_a_data_header_are_not_decoded(
     assert len(frame) == codec.DATA_FRAME_BYTES
     wire = b"".join(encode(message) for message in before) + frame + trailing
     assert decoder.feed(wire) == [*before, header]
-    assert decoder.take_trailing() == trailing
+    assert decoder._buffer == trailing
 
 
 @given(st.binary(max_size=400))

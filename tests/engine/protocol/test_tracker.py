@@ -101,9 +101,9 @@ def test_a_flood_of_blobs_does_not_evict_other_addresses(
         junk = {Oid(number.to_bytes(16, "big") + at.to_bytes(16, "big")): True for at in range(100)}
         announce(table, number, remote=f"10.9.9.{number % 2}", blobs=junk)
     assert sources(table, now=1.0) == ["10.0.0.1"]
-    assert 500 < table.oid_count <= 1000
+    assert 500 < len(table._holders) <= 1000
     table.peers(OTHER, now=EXPIRY_S)  # any query removes expired entries
-    assert table.oid_count == 0
+    assert len(table._holders) == 0
 
 
 def test_a_node_with_many_blobs_announces_them_in_parts(table: TrackerTable) -> None:

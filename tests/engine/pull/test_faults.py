@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from adversaries import (
     litter,
     make_model,
     manifest_of,
+    oid_of,
     plain_origin,
     pull,
     pulled,
@@ -27,12 +28,17 @@ from adversaries import (
     serve_liar,
     serve_odd,
 )
+from nodes import publish, running, url
 from processes import RUN_S_MAX, Megalfs, Running, wait_until
 from proxy import proxy
 
 import megalfs
 from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.net import reach
+from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.pull.blob.ranges import Ranges
 from megalfs.engine.swarm import peers
+from megalfs.errors import TemporaryError
 
 
 @dataclass(frozen=True)
@@ -347,3 +353,23 @@ def test_three_seeders_share_the_work_and_a_limit_is_kept(scene: Scene) -> None:
     assert all(shares.values()), shares
     seconds = float(str(summary["seconds"]))
     assert shares["narrow"] <= 1e6 * (seconds + 1), "an idle limiter allows a burst of one second"
+
+
+# A stop also works if it comes before there is a connection to cut.
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_ranges_that_were_cut_send_no_request(tmp_path, is_cut):
+    async def run():
+        async with running(tmp_path / "root") as node:
+            publish(node, tmp_path / "model", b"weights")
+            reach.name([origin := f"{url(node)}/v1/file/{oid_of(b'weights')}"])
+            with closing(Ranges(node, oid_of(b"weights"), 7, {origin: {}})) as ranges:
+                if not is_cut:
+                    assert await in_daemon_thread(ranges.read, 1, 5) == b"eight"
+                    return
+                ranges.cut()
+                with pytest.raises(TemporaryError, match="the pull has ended"):
+                    await in_daemon_thread(ranges.read, 1, 5)
+
+    asyncio.run(run())

@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from helpers_store import MIB, end, make_store, published, random_bytes, read_line, start
+from manifests import bitfield_of
 from msgspec.structs import replace
 
 import megalfs_ext
@@ -24,7 +25,7 @@ from megalfs.engine.disk.partial_state import HEADER_BYTES, read_state, write_st
 from megalfs.engine.disk.target import make_parent
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.profile import Profile
-from megalfs.engine.protocol.bitfield import Bitfield, Run
+from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.publish.ingest import hash_file
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.gc import collect
@@ -141,9 +142,7 @@ def test_chunks_listed_in_a_sidecar_are_hashed_again(tmp_path: Path, root: Root,
         partial.mark(12, 3)  # claimed and never written
         os.pwrite(partial.fd, b"!", int(manifest.offsets[5]) + 7)  # written and damaged since
     with Partial.create_or_resume(tmp_path / "target", manifest, root=root) as partial:
-        good = Bitfield.from_runs(
-            manifest.chunk_count, [run for run, is_good in partial.recheck() if is_good]
-        )
+        good = bitfield_of(manifest.chunk_count, [run for run, is_good in partial.recheck() if is_good])
         assert good.runs() == [Run(0, 5), Run(6, 4)]
         assert partial.have == good
 
@@ -316,7 +315,7 @@ def test_rebase_keeps_what_both_manifests_name(tmp_path: Path, root: Root, manif
     list(partial.recheck())
     back = partial.rebase(manifest)
     assert 0 < back.count <= held.count
-    for run in Bitfield.from_runs(manifest.chunk_count, [(0, manifest.chunk_count)]).runs():
+    for run in bitfield_of(manifest.chunk_count, [(0, manifest.chunk_count)]).runs():
         _write(partial, run)
     partial.commit(replace=False, durable=False)
     assert (tmp_path / "target").read_bytes() == CONTENT

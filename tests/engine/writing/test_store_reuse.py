@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from helpers_store import MIB, make_store, published, random_bytes, safetensors_bytes
+from manifests import bitfield_of
 
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk.stamp import Stamp
@@ -46,7 +47,7 @@ def _copy_all(
             lambda first, count: failed.append(Run(first, count)),
             lambda: False,
         )
-        held = Bitfield.from_runs(reuse.manifest.chunk_count, verified)
+        held = bitfield_of(reuse.manifest.chunk_count, verified)
         assert partial.have == held
         for run in held.runs():
             offset, length = reuse.manifest.run_extent(*run)
@@ -57,17 +58,22 @@ def _copy_all(
 NEW = safetensors_bytes({**TENSORS, "layer3": random_bytes(MIB + 300, seed=99)})
 
 
+def bytes_planned(reuse) -> int:
+    """Bytes that need not be fetched when every hint holds."""
+    return int(reuse.manifest.lengths[reuse.source >= 0].sum())
+
+
 def test_a_changed_tensor_costs_exactly_that_tensor(tmp_path: Path) -> None:
     manifest = _manifest_of(tmp_path, NEW)
     with make_store(tmp_path) as store:
         published(store, tmp_path / "v1", OLD)
         reuse = plan(manifest, store)
-        missing = manifest.size - reuse.bytes_planned
+        missing = manifest.size - bytes_planned(reuse)
         assert MIB + 300 <= missing <= MIB + 300 + 4096  # the tensor, and perhaps the header
         assert len(list(reuse.runs())) <= 3
         verified, failed, copied = _copy_all(reuse, NEW, tmp_path / "v2", store)
         assert verified == reuse.chunks
-        assert (failed, copied) == ([], reuse.bytes_planned)
+        assert (failed, copied) == ([], bytes_planned(reuse))
 
 
 def test_a_data_set_does_not_slow_down_later_plans(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,7 +102,7 @@ def test_tensors_in_another_order_are_all_found(tmp_path: Path) -> None:
     with make_store(tmp_path) as store:
         published(store, tmp_path / "v1", OLD)
         reuse = plan(manifest, store)
-        assert manifest.size - reuse.bytes_planned < 4096
+        assert manifest.size - bytes_planned(reuse) < 4096
         assert len(list(reuse.runs())) == len(TENSORS)
 
 
@@ -105,10 +111,10 @@ def test_an_older_version_at_the_target_is_chunked_first(tmp_path: Path) -> None
     target = tmp_path / "model"
     target.write_bytes(OLD)
     with make_store(tmp_path) as store:
-        assert plan(manifest, store).bytes_planned == 0
+        assert bytes_planned(plan(manifest, store)) == 0
         reuse = plan(manifest, store, [target, tmp_path / "missing", tmp_path])
         assert reuse.sources == (target,)
-        assert manifest.size - reuse.bytes_planned < MIB + 5000
+        assert manifest.size - bytes_planned(reuse) < MIB + 5000
         verified, failed, _ = _copy_all(reuse, NEW, tmp_path / "new", store)
         assert verified == reuse.chunks
         assert failed == []
@@ -118,7 +124,7 @@ def test_only_what_is_wanted_is_planned(tmp_path: Path) -> None:
     manifest = _manifest_of(tmp_path, OLD)
     with make_store(tmp_path) as store:
         published(store, tmp_path / "v1", OLD)
-        wanted = Bitfield.from_runs(manifest.chunk_count, [(2, 3), (9, 1)])
+        wanted = bitfield_of(manifest.chunk_count, [(2, 3), (9, 1)])
         reuse = plan(manifest, store, wanted=wanted)
         assert reuse.chunks == wanted
         assert [part.run for part in reuse.runs()] == [Run(2, 3), Run(9, 1)]
@@ -132,7 +138,7 @@ def test_several_files_together(tmp_path: Path) -> None:
         published(store, tmp_path / "b", safetensors_bytes({name: TENSORS[name] for name in names[3:]}))
         reuse = plan(manifest, store)
         assert len(reuse.sources) == 2
-        assert manifest.size - reuse.bytes_planned < 4096
+        assert manifest.size - bytes_planned(reuse) < 4096
 
 
 @pytest.mark.parametrize("change", ["edited", "truncated", "deleted"])
@@ -152,7 +158,7 @@ def test_a_source_that_changed_since_fails_and_harms_nothing(tmp_path: Path, cha
         else:
             source.unlink()
         verified, failed, _ = _copy_all(reuse, OLD, tmp_path / "new", store)
-        bad = Bitfield.from_runs(manifest.chunk_count, failed)
+        bad = bitfield_of(manifest.chunk_count, failed)
         assert bad.count > 0
         assert np.array_equal(verified.bits, ~bad.bits)
         if change == "edited":
@@ -164,7 +170,7 @@ def test_a_blob_that_changed_is_not_planned_with(tmp_path: Path) -> None:
     with make_store(tmp_path) as store:
         published(store, tmp_path / "v1", OLD)
         os.utime(tmp_path / "v1", ns=(1, 1))
-        assert plan(manifest, store).bytes_planned == 0
+        assert bytes_planned(plan(manifest, store)) == 0
 
 
 def test_copying_stops_when_asked(tmp_path: Path) -> None:
@@ -177,7 +183,7 @@ def test_copying_stops_when_asked(tmp_path: Path) -> None:
             copied = copy(
                 reuse, partial, lambda first, count: seen.append(count), lambda *_: None, lambda: bool(seen)
             )
-        assert 0 < copied < reuse.bytes_planned
+        assert 0 < copied < bytes_planned(reuse)
 
 
 def test_chunk_file_and_publish_give_the_same_chunks(tmp_path: Path) -> None:
@@ -301,12 +307,12 @@ def test_only_files_that_have_a_chunk_are_looked_at(tmp_path: Path) -> None:
         [other] = [blob for blob in store.blobs() if blob.places[0].path.name == "other"]
         (tmp_path / "other").write_bytes(b"edited")
         for name in ("v1", "copy of v1"):
-            assert plan(manifest, store).bytes_planned > manifest.size - 2 * MIB
+            assert bytes_planned(plan(manifest, store)) > manifest.size - 2 * MIB
             (tmp_path / name).unlink()
-        assert plan(manifest, store).bytes_planned == 0
+        assert bytes_planned(plan(manifest, store)) == 0
         assert not store.index.place_at(other.places[0].path)[1].is_suspect  # type: ignore[index]
         published(store, tmp_path / "back", OLD)
-        assert plan(manifest, store).bytes_planned > manifest.size - 2 * MIB
+        assert bytes_planned(plan(manifest, store)) > manifest.size - 2 * MIB
 
 
 def test_small_files_cost_a_pull_nothing(tmp_path: Path) -> None:
@@ -324,5 +330,5 @@ def test_small_files_cost_a_pull_nothing(tmp_path: Path) -> None:
         for number in range(20):
             published(store, tmp_path / f"small{number}", random_bytes(5000, seed=number))
         read.clear()
-        assert plan(manifest, store).bytes_planned > manifest.size - 2 * MIB
+        assert bytes_planned(plan(manifest, store)) > manifest.size - 2 * MIB
         assert len(set(read)) == 1

@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from socket import create_server
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import NotAuthorisedError, RemoteProtocolError, TemporaryError
-from megalfs.git.board.bridges import nostr
+from megalfs.git.board.bridges import nostr, relays
 from megalfs.git.board.bridges.nostr import connect_relay
 from megalfs.git.board.core.notes import ISSUE, Note, NoteAuthor
 
@@ -242,3 +243,92 @@ def test_a_refusal_may_lack_the_id_or_the_reason(answer: list[object], reason: s
         return await connection.publish(note(1))
 
     assert asyncio.run(publish()) == reason
+
+
+# A refused query is not an empty answer, and one unreadable event hides no other.
+
+
+def ask(*answers: list[str]) -> int:
+    """Asks a relay that sends these messages, one list for each query. Returns the number of queries."""
+    waiting = list(answers)
+
+    async def talk(request: web.Request) -> web.WebSocketResponse:
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        async for message in socket:
+            kind, name, *_ = json.loads(message.data)
+            for each in waiting.pop(0) if kind == "REQ" else ():
+                await socket.send_str(each.replace("NAME", name))
+        return socket
+
+    async def run() -> None:
+        application = web.Application()
+        application.router.add_get("/", talk)
+        async with (
+            TestServer(application) as server,
+            nostr.connect_relay(f"ws://127.0.0.1:{server.port}") as relay,
+        ):
+            assert await relay.ask({"kinds": [1]}) == []
+
+    asyncio.run(run())
+    return len(answers) - len(waiting)
+
+
+@pytest.mark.parametrize("reason", ["rate-limited: slow down", "error: no database"])
+def test_a_query_that_is_refused_for_now_is_repeated(monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+    monkeypatch.setattr(nostr, "SLOW_S", (0.0,))
+    closed = [json.dumps(["CLOSED", "NAME", reason])]
+    assert ask(closed, ['["EOSE","NAME"]']) == 2
+    with pytest.raises(TemporaryError, match=reason):
+        ask(closed, closed)
+
+
+@pytest.mark.parametrize("field", ['"content":"\\ud83d"', '"created_at":1e999'])
+def test_an_unreadable_event_is_skipped(field: str) -> None:
+    assert ask([f'["EVENT","NAME",{{"id":"a",{field}}}]', '["EOSE","NAME"]']) == 1
+
+
+# Notes that a Nostr relay refuses block no others, and are sent again later.
+
+
+@pytest.mark.parametrize("reconnect_s", [0, 7200], ids=["at-once", "when-retries-are-due"])
+def test_refused_notes_block_no_later_one(monkeypatch: pytest.MonkeyPatch, reconnect_s: int) -> None:
+    notes = [MagicMock(id=str(number)) for number in range(10)]
+    unwanted, stored, refusals, problems = notes[:-1], list[object](), list[int](), list[str]()
+    node, repos, relay = MagicMock(settings=MagicMock(sync_interval_s=0)), MagicMock(), MagicMock()
+    node.now.return_value, repos.relays.return_value, repos.access.readers.return_value = 0, [relay], []
+    repos.notes().all.return_value = notes
+    syncing = relays.RelaySync(node, repos, AsyncMock())
+
+    def connect(_: str) -> object:
+        refusals.append(0)
+        assert len(refusals) < 10, "it makes no progress"
+        node.now.return_value += reconnect_s
+        if stored:
+            unwanted.clear()
+        return nullcontext(MagicMock(publish=publish, wait=wait))
+
+    async def publish(note: object) -> str:
+        if note not in unwanted:
+            stored.append(note)
+            return ""
+        refusals[-1] += 1
+        if refusals[-1] == 5:  # nostr-relay now takes 32 s
+            raise TemporaryError("it does not answer")
+        return "invalid: too old"
+
+    async def wait(*_: object, **__: object) -> None:
+        problems.append(syncing.problems[relay])
+        node.now.return_value += 7200
+        if len(stored) == len(notes):
+            repos.relays.return_value = []
+
+    monkeypatch.setattr(relays, "connect_relay", connect)
+    monkeypatch.setattr(relays, "load_note_author", MagicMock())
+    monkeypatch.setattr(relays, "originals", lambda _: {})
+    monkeypatch.setattr(syncing, "_read", AsyncMock(return_value=stored))
+    monkeypatch.setattr(syncing, "_take", AsyncMock())
+    syncing._news[relay] = asyncio.Event()
+    asyncio.run(syncing._stay_connected(relay))
+    assert (stored[0], set(stored)) == (notes[-1], set(notes))
+    assert problems == ([""] if reconnect_s else ["invalid: too old", ""])

@@ -5,21 +5,28 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import subprocess
 import threading
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 from typing import ClassVar, cast
 
 import pytest
 from helpers_lfs import Person, ask, content, new_person, oid_of
+from nodes import running, until
 from processes import Running
 
+from megalfs.cli.main import main as megalfs
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net import reach
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import (
     NotAuthorisedError,
     NotFoundError,
@@ -27,8 +34,11 @@ from megalfs.errors import (
     TemporaryError,
     UsageError,
 )
+from megalfs.git.lfs import objects
 from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.server.locks import LockedError, Locks
+from megalfs.git.lfs.service import LfsService
+from megalfs.git.lfs.transfers import downloads
 
 __all__ = ["new_person"]
 
@@ -375,3 +385,48 @@ def test_a_login_is_kept_when_another_repository_refuses_it(
 
     asyncio.run(use_client())
     assert "ann:secret" in stored.read_text()
+
+
+# A node and `gc` remove the unfinished files of a killed node, and no others.
+
+
+def age(monkeypatch: pytest.MonkeyPatch, *paths: Path) -> None:
+    """Makes files old. All other files then seem old by our clock, but not by the file system's."""
+    for path in paths:
+        os.utime(path, (1, 1))
+    monkeypatch.setattr(objects, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+
+
+def test_only_an_abandoned_upload_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        async with running(tmp_path, services=[LfsService]) as node:
+            directory = node.store.root.path / "lfs"
+            dead, live, new = (directory / f".{name}.0.incoming" for name in ("dead", "live", "new"))
+            dead.touch()
+            live.touch()
+        async with running(tmp_path, services=[LfsService]):
+            pass
+        assert dead.exists(), "a short run cannot tell whether it is abandoned"
+        monkeypatch.setattr(downloads, "ABANDONED_S", 0.01)
+        async with running(tmp_path, services=[LfsService]):
+            live.write_bytes(b"more")
+            new.touch()
+            age(monkeypatch, dead)
+            await until(lambda: not dead.exists(), within_s=20)
+        assert set(directory.glob("*.incoming")) == {live, new}
+
+    asyncio.run(main())
+
+
+def test_gc_removes_an_abandoned_upload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        directory = objects.Objects(store).directory
+    dead, live, whole = paths = [directory / name for name in (".a.0.incoming", ".b.0.incoming", "c" * 64)]
+    for path in paths:
+        path.touch()
+    age(monkeypatch, dead, whole)
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    for flags, left in ((["--dry-run"], {dead, live, whole}), ([], {live, whole})):
+        environ = {"HOME": str(tmp_path), "MEGALFS_ROOT": str(store.root.path)}
+        assert megalfs(["gc", *flags], environ) == 0
+        assert set(directory.iterdir()) == left

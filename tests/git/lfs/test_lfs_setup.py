@@ -21,10 +21,15 @@ from megalfs.config import Settings
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.publish.ingest import publish
 from megalfs.errors import ConfigError
+from megalfs.git.gitcmd import run_git
+from megalfs.git.helpers import gittorrent_helper, remote_helper
 from megalfs.git.lfs.lookup import RepositoryFile, find_sources
 from megalfs.git.lfs.server_url import as_reached, server_of
 from megalfs.git.lfs.setup import stub_path
+from megalfs.git.lfs.transfer import Transfer
 from megalfs.git.lfs.transfers.unsynced import Unsynced
+from megalfs.git.lfs.worktree.patterns import Filter
+from megalfs.git.lfs.worktree.worktree import WorkTree
 
 __all__ = ["new_person"]
 
@@ -304,3 +309,72 @@ def test_unsynced_objects_are_hashed_again_after_a_restart(tmp_path: Path) -> No
         after.recheck(left)
         assert [store.at(path) is not None for path in paths] == [True, False, True]
         assert Unsynced(store, tmp_path).withdraw() == []
+
+
+# The LFS server of a `gittorrent://` remote follows the remote's URL.
+
+
+def test_the_lfs_server_follows_set_url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def server_after(key: str, owner: str) -> str:
+        url = f"https://git.invalid/{owner}/tiny"
+        run_git(tmp_path, "config", f"remote.origin.{key}", f"gittorrent::{url}")
+        gittorrent_helper.ServerRemote("origin", url).list_refs(for_push=True)
+        return run_git(tmp_path, "config", "remote.origin.lfsurl").decode().strip()
+
+    run_git(tmp_path, "init", "--quiet")
+    monkeypatch.setenv("GIT_DIR", str(tmp_path / ".git"))
+    monkeypatch.setattr(remote_helper, "choose_root", lambda _: tmp_path / "root")
+    monkeypatch.setattr(gittorrent_helper, "git_with_server", lambda *_, **__: (0, b""))
+    for owner in ("public", "private"):
+        assert server_after("url", owner) == f"https://git.invalid/{owner}/tiny.git/info/lfs"
+    assert "/private/" in server_after("pushurl", "other")
+    run_git(tmp_path, "config", "remote.origin.lfsurl", "https://own.invalid")
+    assert server_after("url", "third") == "https://own.invalid"
+
+
+# A pattern that is no valid regex selects the same files as in git-lfs 3.3.
+
+
+@pytest.mark.parametrize(
+    ("pattern", "expected"), [("m-[9-10]", "0159"), ("m-[9-1]", "159"), ("m-[!9-1]", "0a"), ("//", "")]
+)
+def test_a_reversed_range_or_an_empty_path_is_no_error(pattern: str, expected: str) -> None:
+    assert "".join(each for each in "0159a" if Filter((pattern,)).is_wanted(f"m-{each}")) == expected
+
+
+# A relative path in git's settings begins in the directory of git-lfs, not in that of the node.
+
+
+SERVER = "https://forge.example/a.git/info/lfs"
+
+
+def test_a_transfer_finds_files_from_the_directory_of_its_agent() -> None:
+    paths = {"sslcapath": "cas", "sslcert": "me.pem", "sslkey": "/me.key", "cookiefile": ".git/cookies"}
+    git = {f"http.{name}": [path] for name, path in paths.items()}
+    body = {
+        "oid": "0" * 64,
+        "size": 1,
+        "storage": "/s",
+        "session": "",
+        "text": "",
+        "where": "",
+        "top": "/clone",
+    }
+    settings = Transfer.parse({**body, "git": git}).user.settings
+    assert settings.authorities(SERVER) == ("", "/clone/cas")
+    assert settings.certificate(SERVER) == ("/clone/me.pem", "/me.key")
+    assert settings.cookie_file(SERVER) == "/clone/.git/cookies"
+    settings = Transfer.parse({**body, "git": {"http.sslcainfo": ["ca.pem"]}}).user.settings
+    assert (settings.authorities(SERVER), settings.cookie_file(SERVER)) == (("/clone/ca.pem", ""), "")
+
+
+def test_a_pull_from_outside_finds_files_in_the_work_tree(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    top = tmp_path / "work"
+    subprocess.run(["git", "init", "-q", top], check=True)
+    subprocess.run(["git", "-C", top, "config", "http.cookieFile", "cookies"], check=True)
+    (top / "below").mkdir()
+    for here, base in ((tmp_path, top), (top / "below", top / "below")):
+        monkeypatch.chdir(here)
+        assert WorkTree(top, top / ".git/lfs").settings.cookie_file(SERVER) == str(base / "cookies")

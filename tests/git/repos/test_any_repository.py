@@ -5,11 +5,13 @@ Owner and copy are functions of one process here, so each test starts git and no
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 from helpers_p2p import AUTHOR
@@ -18,7 +20,7 @@ from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import IntegrityError, NotFoundError, UsageError
 from megalfs.git.gitcmd import run_git
-from megalfs.git.repos import owner, push_log
+from megalfs.git.repos import owner, push_log, smart_http
 from megalfs.git.repos.bundles import apply_bundles, make_mirror
 from megalfs.git.repos.core.refs import object_format
 from megalfs.git.repos.owner import publish_repository
@@ -226,3 +228,14 @@ def test_a_check_parses_no_old_or_foreign_pushes(work, publish, tmp_path, monkey
     push_log.push_log(root).write_text(lines)
     monkeypatch.setattr(push_log, "_parse", pytest.fail)
     publish(work)
+
+
+# A clone over HTTP needs only options that the oldest supported git has.
+
+
+def test_refs_are_listed_with_an_option_of_git_2_31(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(smart_http, "for_asker", AsyncMock(return_value=MagicMock(path="/repo")))
+    monkeypatch.setattr(smart_http, "place_to_clone", Path)
+    server = MagicMock(_run=AsyncMock())
+    asyncio.run(smart_http.SmartHttp._refs(server, MagicMock(query={"service": "git-upload-pack"})))
+    assert "--advertise-refs" in server._run.call_args.args[2]

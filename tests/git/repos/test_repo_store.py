@@ -17,6 +17,7 @@ from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError
 from megalfs.git.repos import table as repos_module
 from megalfs.git.repos.core.repo_state import RepoState, SignedState
 from megalfs.git.repos.core.repoid import RepoId
+from megalfs.git.repos.push_log import PushRecord, push_log, read_pushes
 from megalfs.git.repos.state_table import STATES_KEPT
 from megalfs.git.repos.table import Repo, Repos
 
@@ -212,3 +213,52 @@ def test_announced_repositories_use_bounded_space(repos: Repos, monkeypatch: pyt
     assert repos.states.newest(ID) == [wanted]
     listed = repos.all()
     assert len({str(row[0]) for row in repos._db.rows("SELECT subject FROM readers")}) == len(listed) - 1
+
+
+# The push log as our hook writes it, and after damage by a full disk or an attacker.
+
+
+KEY = SigningKey(b"k" * 32).public
+ONE, TWO = (RepoId.of(name * 40, KEY) for name in "12")
+OLD, NEW, NONE = "a" * 40, "b" * 40, "0" * 40
+TIME = "2026-11-26T13:00:00Z"
+
+
+def line(
+    repo: RepoId, ref: str = "refs/heads/main", old: str = OLD, new: str = NEW, pusher: object = KEY
+) -> str:
+    return f"{TIME} {repo} {ref} {old} {new} {pusher}\n"
+
+
+def test_pushes_are_listed_by_repository_with_their_ref_changes(tmp_path: Path) -> None:
+    root = Root.open(tmp_path / "root", create=True)
+    assert read_pushes(root) == {}
+    push_log(root).write_text(
+        line(ONE) + line(TWO, old=NONE) + line(ONE, new=NONE, pusher=f"{KEY} signed by {KEY}")
+    )
+    pushes = read_pushes(root)
+    assert pushes[ONE] == [
+        PushRecord(TIME, "refs/heads/main", OLD, NEW, KEY, None),
+        PushRecord(TIME, "refs/heads/main", OLD, NONE, KEY, KEY),
+    ]
+    shown = [each.change for each in (*pushes[ONE], *pushes[TWO])]
+    assert shown == ["aaaaaaaaaa..bbbbbbbbbb", "deleted, was aaaaaaaaaa", "new, bbbbbbbbbb"]
+
+
+def test_malformed_lines_are_skipped(tmp_path: Path) -> None:
+    root = Root.open(tmp_path / "root", create=True)
+    bad = [
+        "",
+        "x",
+        line(ONE)[:-40],
+        line(ONE, pusher="eve"),
+        line(ONE, pusher=f"{KEY} signed by eve"),
+        "\x1b[2J" * 9,
+    ]
+    bad += [
+        line(ONE, ref="refs/heads/../x"),
+        line(ONE, pusher=f"{KEY} and {KEY}"),
+        f"{TIME} x y {OLD} {NEW} {KEY}",
+    ]
+    push_log(root).write_bytes("\n".join(bad).encode() + b"\n\xff\xfe\n" + line(ONE).encode())
+    assert [each.new for each in read_pushes(root)[ONE]] == [NEW]

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from random import Random
 from threading import Event
 
 import pytest
 from hub_nodes import fill_cache, get, hub_node
 from stand_in_hub import StandInHub
 
+from megalfs.engine.net.limiter import RateLimiter
 from megalfs.engine.node.http.signs_of_life import SIGNS_IN_ONE, send_sign_of_life
 from megalfs.hub.proxy.gateway import HubGateway
 
@@ -84,3 +86,54 @@ def test_a_client_gets_signs_while_the_index_is_busy(tmp_path, monkeypatch, meth
         fill_cache(tmp_path / "hub", "acme/minilm", hub.add("acme/minilm", {"model.bin": b"weights"}))
         asyncio.run(run(hub.url))
     assert waits == [True]
+
+
+# Rust programs such as candle. The requests follow `src/api/sync.rs` of huggingface/hf-hub 0.4.3.
+
+
+AGENT = "unknown/None; hf-hub/0.4.3; rust/unknown"
+WEIGHTS = Random(6).randbytes(3 << 20)
+RUST_FILE = "/acme/minilm/resolve/main/model.safetensors"
+
+
+@pytest.fixture
+def hub():
+    with StandInHub(limiter=RateLimiter(20 << 20)).running() as hub:
+        hub.add("acme/minilm", {"model.safetensors": WEIGHTS})
+        yield hub
+
+
+def test_it_gets_only_proven_bytes(tmp_path, hub):
+    """It appends each body to its unfinished file, even a whole file with status 200."""
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            probe = await get(node, RUST_FILE, User_Agent=AGENT, Range="bytes=0-0")
+            assert probe.headers["content-range"] == f"bytes 0-0/{len(WEIGHTS)}"
+            assert hub.bytes_sent == 1, "its question for the size starts no download"
+            hub.flips = 1000
+            for start in (0, 2000):
+                reply = await get(node, RUST_FILE, User_Agent=AGENT, Range=f"bytes={start}-")
+                assert reply.body == WEIGHTS[start:]
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(("agent", "status"), [(AGENT, b"200"), ("hf_hub/2.9.0", b"100")])
+def test_it_gets_no_interim_response(tmp_path, hub, monkeypatch, agent, status):
+    """ureq 2 takes `100 Continue` for the answer. It has no time-out."""
+    monkeypatch.setattr("megalfs.engine.node.http.signs_of_life.LIFE_S", 0.01)
+    hub.round_trip_s = 0.05
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+            request = (
+                f"GET /api/models/acme/minilm HTTP/1.1\r\nHost: localhost\r\nUser-Agent: {agent}\r\n\r\n"
+            )
+            writer.write(request.encode())
+            line = await reader.readline()
+            writer.close()
+            return line
+
+    assert asyncio.run(run()).split()[1] == status

@@ -95,12 +95,15 @@ def test_an_index_with_a_damaged_schema_is_rebuilt(megalfs, command):
     index = megalfs.root / "index.sqlite"
     index.write_bytes(index.read_bytes().replace(b"CREATE TABLE places", b"CREATE T\xc1BLE places"))
     megalfs.ok(command)
+    assert b"CREATE TABLE places" in index.read_bytes()
+    assert "data" in megalfs.ok("ls").out
 
 
 def test_a_file_with_a_far_date_is_published(megalfs):
     first, _ = make_files(megalfs.directory / "data", 2)
     os.utime(first, (0, 10**10))  # the year 2286; Windows's zero date, 1601, is as far out
     megalfs.ok("publish", "data")
+    assert hashlib.sha256(first.read_bytes()).hexdigest() in megalfs.ok("info", first, "--json").out
 
 
 def test_a_restored_root_lists_a_directory(tmp_path):

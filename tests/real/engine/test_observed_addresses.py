@@ -1,7 +1,10 @@
 """A node passes on the addresses at which it sees its peers. Other machines must be able to use them."""
 
+from __future__ import annotations
+
 import asyncio
 import json
+import re
 import socket
 import sys
 from hashlib import sha256
@@ -9,11 +12,14 @@ from random import Random
 from unittest.mock import Mock
 
 import pytest
-from machines import CONFIGURATION, lan
+from gateways import behind_gateway, capture
+from machines import CONFIGURATION, Lan, lan
 from processes import wait_until
+from warm import PATIENT
 
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.peer.tls import _resolve
+from megalfs.engine.protocol.link import Link
 from megalfs.engine.swarm.peers import Peers
 
 __all__ = ["lan"]
@@ -141,3 +147,67 @@ def test_a_link_local_address_is_dialled_last(monkeypatch):
         "socket.getaddrinfo", Mock(return_value=[(family, 1, 6, "", at) for family, at in places])
     )
     assert asyncio.run(_resolve(HostPort("head", 7427))) == places[::-1]
+
+
+# Pulls between machines behind NAT, with a tracker as their relay.
+
+
+LARGE_BYTES = 3_000_000
+SMALL = "a line that nobody else reads"
+
+
+def test_machines_behind_nat_pull_and_serve_through_a_relay(lan: Lan) -> None:
+    """Two machines are in the tracker's cluster, so it relays for them by default. The third is a stranger."""
+    hub = lan["hub"]
+    ann, bob, eve = (
+        behind_gateway(lan, name, number) for number, name in enumerate(("ann", "bob", "eve"), 1)
+    )
+    hub.ok("megalfs auth new-cluster secret")
+    for each in (hub, ann, bob):
+        each.environ["MEGALFS_CLUSTER_SECRET"] = str(hub.home / "secret")
+    for each in (ann, bob):
+        each.environ |= PATIENT
+    hub.start("megalfs tracker", until="tracker on")
+    ann.ok(f"mkdir model; head -c {LARGE_BYTES} /dev/urandom > model/large; echo {SMALL} > model/small")
+    seeding = ann.start("megalfs seed model --tracker http://hub:7427", until="megalfs pull")
+    link = seeding.out.strip()
+
+    with capture(hub) as heard:
+        bob.ok(f"megalfs pull {link}")
+    ann.ok(f"diff -r model {bob.home / 'model'}")
+    assert len(heard[0]) < LARGE_BYTES // 5, "it passed the relay though the two can meet"
+    assert SMALL.encode() not in heard[0]
+
+    # A node that pulled the file is found through the tracker, and reached through the relay.
+    bob.start("megalfs seed model --tracker http://hub:7427", until="ctrl-c stops")
+    listed = f"curl -s http://localhost:7427/v1/peers/{Link.parse(link).oid}"
+    wait_until(lambda: hub.ok(listed).out.count(".megalfs") == 2, "the tracker knows both relayed addresses")
+    wait_until(lambda: "waits at hub:7427" in bob.ok("megalfs status").out, "status shows the relay")
+    seeding.kill()
+    eve.ok(f"megalfs pull {link} --tracker http://hub:7427")
+    ann.ok(f"diff -r model {eve.home / 'model'}")
+
+
+# A node works while its DNS server drops all queries, as on a laptop that has lost its VPN.
+
+
+DROP = "add table inet f; add chain inet f i {type filter hook input priority 0;}; add rule inet f i udp dport 53 drop"
+
+
+def test_a_node_with_unresolved_bootstrap_nodes_starts_serves_and_stops(lan):
+    alice, bob, dns = lan["alice"], lan["bob"], lan["dns"]
+    dns.ok(f"nft '{DROP}'")
+    # A lookup takes 150 s, so no step can wait for one.
+    resolver = f"nameserver {dns.address}\noptions timeout:30 attempts:5\n"
+    (CONFIGURATION / alice.host.name / "resolv.conf").write_text(resolver)
+    key = dns.ok("megalfs auth init --json").records[0]["key"]
+    flags = "".join(f" --bootstrap-node {key}@relay{number}.example:9000" for number in range(8))
+    alice.ok("git init -q -b main tiny && cd tiny && echo hello > README && git add .")
+    alice.ok("git -C tiny -c user.name=Alice -c user.email=alice@example.invalid commit -q -m Initial")
+
+    node = alice.start(f"megalfs node start{flags}", until="serving")
+    [url] = re.findall(r"'(p2p://\S+)'", alice.ok("megalfs repo add tiny").err)
+    assert f"addr={alice.address}:" in url
+    assert bob.ok(f"git clone -q '{url}' tiny && cat tiny/README").out == "hello\n"
+    alice.ok("megalfs node stop")
+    node.wait(timeout_s=60)

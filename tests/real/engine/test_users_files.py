@@ -245,6 +245,8 @@ def test_rm_takes_a_download_inside_a_tree(ann):
     ann.ok("publish", write(ann.directory / "proj", {"a": b"a"}))
     ann.ok("pull", MODEL, "-o", "proj/base")
     ann.ok("rm", "proj/base")
+    assert not left(ann.directory / "proj/base")
+    assert (ann.directory / "proj/a").read_bytes() == b"a"
 
 
 def test_rm_takes_the_update_of_a_published_download(ann, hub):
@@ -279,6 +281,7 @@ def test_a_nested_tree_can_be_removed_later(ann):
     ann.ok("publish", write(ann.directory / "work/sub", {"mine": MINE}))
     ann.ok("rm", "work")
     ann.ok("rm", "work/sub")
+    assert not left(ann.directory / "work")
 
 
 def test_a_job_does_not_depend_on_the_symlink_of_another(ann):

@@ -76,6 +76,7 @@ def test_a_local_dir_that_an_old_client_made_of_links_is_pulled_again(
     old = hf_client(ann.directory, upstream.url, "0.20")
     old.ok("hf", "download", "acme/minilm", "--local-dir", "out", "--local-dir-use-symlinks", "True")
     ann.ok("pull", "hf://acme/minilm", "-o", "out", "--force")
+    assert all((ann.directory / "out" / name).read_bytes() == content for name, content in FILES.items())
 
 
 def test_a_linked_snapshot_is_completed(tmp_path: Path, ann: Megalfs, client: HfClient) -> None:

@@ -122,6 +122,7 @@ def test_a_gated_local_dir_loads_in_an_outage(hub, client):
     client.snapshot_download("acme/gated", local_dir="model", token=READER)
     hub.is_down = True
     client.snapshot_download("acme/gated", local_dir="model", token=READER)
+    assert {name: Path("model", name).read_bytes() for name in OLD} == OLD
 
 
 def test_a_failed_download_does_not_return_the_older_commit(hub):
@@ -367,6 +368,7 @@ def test_a_whole_gated_local_dir_needs_no_token(hub, client, git):
     hub.add("acme/g", OLD | {".gitattributes": b"*.bin filter=lfs"}, is_gated=True)
     client.snapshot_download("acme/g", local_dir="model", token=OWNER)
     client.snapshot_download("acme/g", local_dir="model")
+    assert {name: Path("model", name).read_bytes() for name in OLD} == OLD
 
 
 @pytest.mark.parametrize("setup", ["mirror", "private"])
@@ -378,7 +380,8 @@ def test_a_file_of_a_later_commit_loads_in_an_outage(hub, client, setup, monkeyp
     hub.add("acme/m", OLD | {"extra.json": b"1"}, is_private=setup == "private")
     client.hf_hub_download("acme/m", "extra.json", local_dir="model", token=OWNER)
     hub.is_down = True
-    client.hf_hub_download("acme/m", "extra.json", local_dir="model", token=OWNER)
+    path = client.hf_hub_download("acme/m", "extra.json", local_dir="model", token=OWNER)
+    assert Path(path).read_bytes() == b"1"
 
 
 def test_missing_shard_without_index(hub, monkeypatch):
@@ -427,6 +430,7 @@ def test_a_found_directory_is_pulled_again_offline(hub, monkeypatch):
     megalfs.pull("hf://acme/m", "model")
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     megalfs.pull("hf://acme/m", "model")
+    assert {name: Path("model", name).read_bytes() for name in OLD} == OLD
 
 
 def test_an_outage_keeps_edits_in_a_local_dir(hub, client):
@@ -450,6 +454,7 @@ def test_a_forced_pull_of_a_whole_directory_is_repeated_offline(hub, monkeypatch
     megalfs.pull("hf://acme/m", "model", force=True)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     megalfs.pull("hf://acme/m", "model", force=True)
+    assert {name: Path("model", name).read_bytes() for name in NEW} == NEW
 
 
 def test_a_file_with_of_in_its_name_is_no_shard(hub, monkeypatch):

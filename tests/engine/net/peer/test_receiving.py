@@ -19,6 +19,13 @@ from megalfs.engine.net.peer import sinks
 from megalfs.engine.net.peer.lanes import SealedLane
 from megalfs.engine.net.peer.sealed import Bulk, Mode, Ticket
 from megalfs.engine.net.peer.sinks import GranuleBuffer, LaneReporter, Receiver
+from megalfs.engine.net.sockets import (
+    NOTSENT_LOWAT_BYTES,
+    TCP_NOTSENT_LOWAT,
+    SocketOptions,
+    longer_send_queue,
+    tune,
+)
 from megalfs.engine.net.web import http
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import TemporaryError
@@ -183,3 +190,18 @@ def test_pieces_are_reported_when_their_lane_breaks(monkeypatch) -> None:
         raise TemporaryError("cut")
 
     assert reports_of(4, monkeypatch, piece_s=0.1, at_third=break_) == [("last", 10, 2), ("broke",)]
+
+
+# The unsent queue of a lane grows for long runs only.
+
+
+@pytest.mark.skipif(not TCP_NOTSENT_LOWAT, reason="this system has no TCP_NOTSENT_LOWAT")
+@pytest.mark.parametrize(
+    ("run_bytes", "unsent_bytes"), [(1 << 20, NOTSENT_LOWAT_BYTES), (16 << 20, 2 << 20), (1 << 40, 4 << 20)]
+)
+def test_the_queue_follows_the_run_and_shrinks_afterwards(run_bytes, unsent_bytes):
+    with socket.socket() as sock:
+        tune(sock, SocketOptions())
+        with longer_send_queue(sock, run_bytes):
+            assert sock.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT) == unsent_bytes
+        assert sock.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT) == NOTSENT_LOWAT_BYTES

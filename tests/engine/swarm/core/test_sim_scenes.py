@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from random import Random
 
 import pytest
 from sim import IS_LONG
+from sim.faults import check_ends_well
 from sim.network import Host
 from sim.scenes import (
     MBIT,
@@ -308,3 +310,19 @@ def test_a_short_blob_leaves_the_seeder_about_once() -> None:
         world.run(limit=10)
         copies.append(measure(world, seeder.host, leechers).seeder_copies)
     assert sum(copies) / len(copies) < 1.25
+
+
+# Hundreds of small swarms with crashes, stalls, cuts, loss, liars: safe always, complete once faults stop.
+
+
+FAULT_SEEDS = int(os.environ.get("SIM_SEEDS", "120"))  # `make sim` sets it
+BATCH = 8  # seeds per test, so that pytest's own time does not count
+
+
+@pytest.mark.parametrize("first", range(0, FAULT_SEEDS, BATCH))
+def test_random_swarms_complete_after_faults(first: int) -> None:
+    for seed in range(first, first + BATCH):
+        try:
+            check_ends_well(seed)
+        except Exception as error:
+            raise AssertionError(f"seed {seed}: {error}") from error

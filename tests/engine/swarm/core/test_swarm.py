@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from manifests import bitfield_of
 from sim.solo import MANIFEST, Solo
 
-from megalfs.engine.protocol.bitfield import Bitfield, Run
+from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.protocol.messages import (
     CancelRequest,
     Credit,
@@ -131,7 +132,7 @@ def test_runs_from_several_peers_are_handled_as_one_batch() -> None:
         assert solo.swarm.receiving(*part, now=0.0)
     solo.now = 0.01
     solo.swarm.verified_many([*parts, (None, 399, 1)], now=0.01)
-    assert solo.swarm.have == Bitfield.from_runs(400, [*(part[1:] for part in parts), (399, 1)])
+    assert solo.swarm.have == bitfield_of(400, [*(part[1:] for part in parts), (399, 1)])
     assert {fetch.peer for fetch in solo.effects(Fetch)} == {one, two}
     solo.wait(0.01)
     assert solo.said(HaveRuns) == [(leecher, HaveRuns(MANIFEST, tuple(solo.swarm.have.runs())))]

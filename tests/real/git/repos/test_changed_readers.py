@@ -458,6 +458,7 @@ def test_an_old_invitation_leaves_a_public_repository_public(people):
     shared(ann, path, "--reader", "all")
     bob.start().git("clone", "-q", f"{ann.url()}&invite={url.rpartition('=')[2]}", "work")
     eve.git("clone", "-q", ann.url(), "work")
+    assert eve.head(eve.directory / "work") == ann.head(path)
 
 
 def test_a_wrong_invitation_does_not_reveal_a_private_name(people):

@@ -250,3 +250,4 @@ def test_idle_clients_do_not_block_others_at_their_address(node: P2pNode, is_ask
             silent = stack.enter_context(socket.create_connection((host, int(port))))
             silent.sendall(f"{head}{body if is_asked else body[: number % 50]}".encode())
         node.git("clone", "-q", f"{node.http}/tiny.git", f"beside{is_asked}")
+    assert node.head(node.directory / f"beside{is_asked}") == node.head(node.directory / "tiny")

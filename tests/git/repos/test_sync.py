@@ -1,25 +1,35 @@
-"""Odd branch names, damaged repositories and errors at a bad moment do not end a node's sync loops."""
+"""A node's sync loops survive odd branch names, damaged repositories, clocks that jump and errors at a bad moment."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 from contextlib import closing
 from pathlib import Path
-from unittest.mock import AsyncMock, MagicMock
+from random import Random
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from helpers_p2p import P2pNode
+from msgspec.structs import replace
 from nodes import until
 from processes import ask
 
+from megalfs.config import load
 from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import NotFoundError
 from megalfs.git.board import note_sync
 from megalfs.git.board.bridges import relays
 from megalfs.git.gitcmd import run_git
+from megalfs.git.helpers.service import RepoLayer
 from megalfs.git.repos import sync
+from megalfs.git.repos.core.announcements import NodeBody, RepoBody
+from megalfs.git.repos.core.repoid import RepoId
 from megalfs.git.repos.core.sync import Step
+from megalfs.git.repos.gossip import GossipDriver
+from megalfs.git.repos.known_nodes import KnownNode
 from megalfs.git.repos.repo_queue import RepoQueue
 from megalfs.git.repos.shared import DEFAULT_BRANCH, head_of
 
@@ -51,6 +61,7 @@ def test_the_relay_of_a_removed_repository_is_not_dialled(monkeypatch: pytest.Mo
     syncing = relays.RelaySync(MagicMock(), repos, AsyncMock())
     syncing._news[relay] = asyncio.Event()
     asyncio.run(syncing._stay_connected(relay))
+    relays.connect_relay.assert_not_called()
 
 
 def test_a_damaged_repository_hides_no_other(tmp_path):
@@ -96,3 +107,75 @@ def test_only_another_network_makes_all_notes_due(monkeypatch):
     with pytest.raises(IndexError):
         asyncio.run(notes._follow_network())
     assert notes._wake.set.call_count == 2
+
+
+# Gossip recovers when NTP sets back a clock that was ahead.
+
+
+KEYS = [SigningKey(bytes([number]) * 32) for number in (1, 2)]
+REPOS = [RepoBody(RepoId.of("a" * 40, key.public), "tiny", "", "a" * 40, 1, "0" * 64) for key in KEYS]
+NODE = NodeBody("node", (), (), "full", "0.1", "0" * 64)
+
+
+class Pair:
+    """Two neighbours with separate clocks. Each announces a repository."""
+
+    def __init__(self, monkeypatch, ahead_s):
+        self.now, self.ahead_s, self.turn, self.frames = 1.8e9, ahead_s, 0, []
+        monkeypatch.setattr("megalfs.git.repos.gossip._now", self.clock)
+        monkeypatch.setattr(GossipDriver, "_send", lambda *sent: self.frames.append((1 - self.turn, sent[2])))
+        settings = load(flags={}, environ={})
+        self.nodes = [
+            GossipDriver(
+                key, settings, bootstrap=(), dial=Mock(), describe_self=lambda _: NODE, rng=Random(0)
+            )
+            for key in KEYS
+        ]
+        for number in (0, 1):
+            self.on(number).gossip.connected(self.clock(), KEYS[1 - number].public)
+            self.on(number).announce(REPOS[number])
+
+    def clock(self):
+        return self.now + self.ahead_s[self.turn]
+
+    def on(self, number):
+        self.turn = number
+        return self.nodes[number]
+
+    def run(self):
+        for number in (0, 1) * 3:
+            self.now += 5
+            self.on(number).tick()
+            while self.frames:
+                to, frame = self.frames.pop(0)
+                node = self.on(to)
+                node._perform(node.gossip.receive(self.clock(), KEYS[1 - to].public, frame))
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+@pytest.mark.parametrize("ahead_s", [(900, 0), (7200, 0), (366 * 86400, 0), (7200, 7200)])
+def test_neighbours_agree_soon_after_a_clock_was_set_back(monkeypatch, ahead_s, is_removed):
+    pair, own = Pair(monkeypatch, ahead_s), replace(REPOS[0], is_removed=is_removed)
+    pair.run()
+    pair.ahead_s = 0, 0
+    if is_removed:
+        pair.on(0).announce(own)
+    pair.run()
+    for node in pair.nodes:
+        assert {each.body for each in node.gossip.known("repo")} == {own, REPOS[1]}
+        assert [each.time / 1000 for each in node.gossip.known("node")] == pytest.approx(
+            [pair.now] * 2, abs=10
+        )
+
+
+# What a node reports about the nodes that it knows.
+
+
+def test_a_neighbour_with_a_slow_clock_is_not_stale() -> None:
+    near, far = (SigningKey(bytes([number]) * 32).public for number in range(2))
+    layer = MagicMock()
+    layer.p2p.options.alias = "ann"
+    layer.p2p.gossip = MagicMock(interval_s=20, gossip=MagicMock(peers=[near], counters={}))
+    layer.p2p.nodes.return_value = [KnownNode(key, "", (), (), "full", "1", 1000) for key in (near, far)]
+    answer = asyncio.run(RepoLayer._nodes(layer, MagicMock()))
+    assert [node["stale"] for node in json.loads(answer.text or "")["nodes"]] == [False, True]

@@ -1,4 +1,4 @@
-"""The self-test detects and excludes a kernel with wrong results. Uses a build that has one."""
+"""Other builds of the kernels: clang compiles them, and the self-test excludes a wrong one."""
 
 from __future__ import annotations
 
@@ -12,12 +12,42 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+from processes import REPOSITORY
+from real.parts import debian, need
 
 import megalfs_ext
 
-REPOSITORY = Path(__file__).parents[2]
-STAGE = "sha256"
+CLANG = debian("clang", "clang")
+# A kernel is listed only if its results equal those of the portable one.
 PROGRAM = """
+import json, megalfs_ext
+stages = {stage: megalfs_ext.kernels(stage) for stage in ("cdc", "sha256", "blake3", "weights")}
+print(json.dumps([megalfs_ext._kernels.__file__, stages]))
+"""
+
+
+def kernels_in(directory: Path) -> dict[str, list[str]]:
+    module, stages = json.loads(subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=directory))
+    assert Path(module).is_relative_to(directory)
+    return stages
+
+
+def test_clang_builds_the_same_kernels(tmp_path: Path) -> None:
+    package = tmp_path / "megalfs_ext"
+    shutil.copytree(REPOSITORY / "megalfs_ext", package, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+    clang = [need(CLANG) / "clang", "-std=gnu11", "-O3", "-Wall", "-Wextra"]
+    module = package / f"_kernels{sysconfig.get_config_var('EXT_SUFFIX')}"
+    include = f"-I{sysconfig.get_path('include')}"
+    subprocess.run([*clang, "-shared", "-fPIC", include, *package.glob("*.c"), "-o", module], check=True)
+    subprocess.run([*clang, package / "programs" / "agent_starter.c", "-o", package / "starter"], check=True)
+    assert kernels_in(tmp_path) == kernels_in(REPOSITORY)
+
+
+# The self-test detects and excludes a kernel with wrong results. Uses a build that has one.
+
+
+STAGE = "sha256"
+SELF_TEST = """
 import json, megalfs_ext
 found = megalfs_ext.kernels("sha256")
 try:
@@ -53,7 +83,12 @@ def test_a_kernel_with_wrong_results_is_not_used(tmp_path: Path) -> None:
     )  # fmt: skip
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), str(REPOSITORY)])}
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM], env=environ, cwd=tmp_path, capture_output=True, text=True, check=True
+        [sys.executable, "-c", SELF_TEST],
+        env=environ,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=True,
     )
     default, names, found, said, doctor, digest = json.loads(done.stdout)
     assert found == [wrong]
