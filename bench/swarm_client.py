@@ -23,7 +23,7 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.node.http import server as http_server  # noqa: F401 - loaded before the word: 16 machines would load it side by side
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.sources import Sources
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.swarm import peers as hub

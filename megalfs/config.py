@@ -24,9 +24,9 @@ from megalfs.errors import ConfigError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
     from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.protocol.node_address import NodeAddress
     from megalfs.engine.protocol.node_key import NodeKey
     from megalfs.engine.protocol.sources import Sources
-    from megalfs.git.repos.core.announcements import NodeAddress
 
 Proof = Literal["auto", "always"]
 LinkMode = Literal["auto", "hard", "sym", "copy"]
@@ -356,7 +356,7 @@ def _key(text: str) -> NodeKey:
 
 
 def _node_address(text: str) -> NodeAddress:
-    from megalfs.git.repos.core.announcements import NodeAddress
+    from megalfs.engine.protocol.node_address import NodeAddress
 
     return NodeAddress.parse(text)
 

@@ -34,12 +34,14 @@ from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.protocol.tally import Snapshot
 from megalfs.engine.publish import unpublishing
 from megalfs.engine.publish.publishing import PublishedLink, publish_link, size_of
-from megalfs.engine.pull.request import WAIT_LOST_S, WAIT_PEERS_S, PulledFile, PullOptions, PullSummary
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.pull.request import WAIT_LOST_S, WAIT_PEERS_S, PulledFile, PullSummary
 from megalfs.engine.store.blobs import Store, store_for_pull
 from megalfs.engine.store.path_marks import unpublished_paths
 from megalfs.engine.store.root import Root
 from megalfs.errors import CancelledByUserError, ConfigError, NotFoundError, UsageError
 from megalfs.hub.core.excerpt import Numbers, Share
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 if TYPE_CHECKING:
@@ -271,8 +273,7 @@ async def pull_async(
         wait_peers_s=WAIT_PEERS_S if wait_peers is None else _seconds(wait_peers),
         wait_lost_s=WAIT_LOST_S if wait_peers is None else _seconds(wait_peers),
         linger_s=_seconds(linger),
-        share=_share(layers, experts),
-        hf=_hub_access(settings, include, exclude),
+        schemes=[HfScheme(_hub_access(settings, include, exclude), _share(layers, experts))],
     )
     return await pull_here(_targets(target), options, settings, root=root, on_progress=on_progress)
 
@@ -318,8 +319,8 @@ async def pull_here(
     """Runs one pull in this process. It stops cleanly when it is cancelled or `on_progress` raises."""
     from megalfs.git.lfs.worktree.pull import pull_targets
 
-    assert options.hf is not None
-    include, exclude = options.hf.include, options.hf.exclude
+    access = next(each.access for each in options.schemes if isinstance(each, HfScheme))
+    include, exclude = access.include, access.exclude
     with store_for_pull(lambda: _root_path(root), log.warning) as store:
 
         def work(stop: asyncio.Event, tell: Progress) -> Coroutine[Any, Any, PullSummary]:

@@ -23,19 +23,20 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.config import proxies, root_path
-from megalfs.engine.api import open_weights
 from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.protocol.link import HF_SCHEME
 from megalfs.engine.protocol.pathrules import work_tree_fault
 from megalfs.engine.protocol.tally import Snapshot
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import store_for_pull
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
 from megalfs.hub.cache.cache import HfCache, is_set
 from megalfs.hub.core.values import HfFile, HfRepo, is_commit
 from megalfs.hub.login import hf_token
 from megalfs.hub.pull.lookup import HfLookup
+from megalfs.hub.pull.opening import open_weights
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import (
-    HF_SCHEME,
     HfAccess,
     HfListing,
     HfTarget,
@@ -278,7 +279,11 @@ class _RevisionFile(Struct, frozen=True):
             dest=self.directory,
             force=is_forced or self.directory is not None,
             proxies=self.access.hub.proxies,
-            hf=replace(self.access, on_listing=note, keeps_dropped=True, spares_newer=not is_forced),
+            schemes=[
+                HfScheme(
+                    replace(self.access, on_listing=note, keeps_dropped=True, spares_newer=not is_forced)
+                )
+            ],
         )
         try:
             summary = await pull_here([self.target], options, settings_with(), on_progress=on_progress)
@@ -451,13 +456,13 @@ def safe_open(
         more = {} if backend is None else {"backend": backend}  # older versions have no such argument
         return importlib.import_module("safetensors").safe_open(text, framework, device, **more)
     settings = settings_with()
-    options = PullOptions(proxies=proxies(os.environ), hf=_access(None, None, None, {}))
+    options, access = PullOptions(proxies=proxies(os.environ)), _access(None, None, None, {})
     opened = ExitStack()
     try:
         store = opened.enter_context(store_for_pull(lambda: root_path(os.environ), log.warning))
 
         async def find() -> HfWeights:
-            return await open_weights(HfTarget.parse(text), options, store=store, settings=settings)
+            return await open_weights(HfTarget.parse(text), access, options, store=store, settings=settings)
 
         return Tensors(blocking(find)().shards, framework, device, opened)
     except BaseException:

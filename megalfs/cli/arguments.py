@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from megalfs.cli.context import Context
     from megalfs.engine.formats.hostport import HostPort
     from megalfs.engine.formats.profile import Profile
+    from megalfs.engine.protocol.node_address import NodeAddress
     from megalfs.engine.protocol.node_key import NodeKey
-    from megalfs.git.repos.core.announcements import NodeAddress
     from megalfs.hub.core.excerpt import Numbers
 
     # What `add_subparsers` returns; argparse has no public name for it.
@@ -324,7 +324,7 @@ def readers(given: Sequence[NodeKey | None]) -> list[NodeKey] | None:
 
 def node_address(text: str) -> NodeAddress:
     """`did:key:z...@HOST:PORT`."""
-    from megalfs.git.repos.core.announcements import NodeAddress
+    from megalfs.engine.protocol.node_address import NodeAddress
 
     return _parsed(NodeAddress.parse, text)
 

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.engine.disk.files import one_spelling, real_path
+from megalfs.engine.disk.files import is_folder, one_spelling, real_path
+from megalfs.engine.protocol.link import HF_SCHEME
 from megalfs.engine.pull.targets import current_blob, find_blob
 from megalfs.errors import NotFoundError, UsageError
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.cache.contents import ModelFile, files_of, model_folder
-from megalfs.hub.cache.search import Places, candidate_folders, is_folder, models_in, repo_of
-from megalfs.hub.pull.target import HF_SCHEME, HfTarget
+from megalfs.hub.cache.search import Places, candidate_folders, models_in, repo_of
+from megalfs.hub.pull.target import HfTarget
 from megalfs.keep.core.keep import VERSIONS, parse_kept_name
 
 if TYPE_CHECKING:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from megalfs.cli.arguments import add_command
 from megalfs.cli.ui import count_text, size_text
 from megalfs.errors import NotFoundError, PolicyError, UsageError
+from megalfs.hub.cache.owner import HUB_CLIENTS
 
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
@@ -208,7 +209,9 @@ def _rm(context: Context) -> int:
             _refuse_model(store, target)
             if ui.is_interactive and not args.original:
                 _refuse_original(store, target)
-            report = remove(store, to_remove(store, target), is_forced=args.force, is_dry=args.dry_run)
+            report = remove(
+                store, to_remove(store, target), HUB_CLIENTS, is_forced=args.force, is_dry=args.dry_run
+            )
             for path in (*report.places, *report.partials):
                 ui.answer({"path": str(path), "dry_run": args.dry_run}, str(path))
             ui.note(f"{target}: {_freed(report)}")
@@ -222,13 +225,14 @@ def _rm(context: Context) -> int:
 def _refuse_model(store: Store, target: str) -> None:
     """Refuses a model's `hf://` name, and the symlink to a kept directory. Other commands remove those."""
     from megalfs.cli.keep import drop_command
+    from megalfs.engine.protocol.link import HF_SCHEME
     from megalfs.hub.cache.found import how_to_remove
     from megalfs.hub.pull.target import HfTarget
-    from megalfs.keep.core.keep import HUB_SCHEME, parse_kept_name
+    from megalfs.keep.core.keep import parse_kept_name
     from megalfs.keep.versions import recorded_versions, version_with
 
     kept = None
-    if is_of_hub := target.startswith(HUB_SCHEME):
+    if is_of_hub := target.startswith(HF_SCHEME):
         with suppress(UsageError):
             name = parse_kept_name(target.rstrip("/"))
             kept = next((each for each in recorded_versions(store.root) if each.name == name), None)
@@ -249,7 +253,7 @@ def _refuse_original(store: Store, target: str) -> None:
     from megalfs.engine.pull.targets import to_remove
     from megalfs.engine.writing.removing import remove
 
-    doomed = remove(store, to_remove(store, target), is_forced=True, is_dry=True).places
+    doomed = remove(store, to_remove(store, target), HUB_CLIENTS, is_forced=True, is_dry=True).places
     if (original := first_original(store, doomed)) is not None:
         raise PolicyError(
             f"{str(original)!r} is your original: it was published here, not pulled",

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from megalfs.cli.ui import age_text, count_text, share_text, size_text
 from megalfs.engine.disk.files import exists, real_path
+from megalfs.engine.disk.foreign import is_in_cache
 from megalfs.engine.disk.mounts import hangs, is_gone, real_unless_hanging
 from megalfs.engine.store.holdings import holdings, is_published_here, without_evicted
 from megalfs.engine.store.path_marks import is_found
@@ -22,7 +23,8 @@ from megalfs.engine.writing.gc import half_done
 from megalfs.errors import NotFoundError
 from megalfs.git.repos.table import Repos
 from megalfs.hub.cache.directory import noted_directories, pulled_together
-from megalfs.hub.cache.search import is_in_cache, models_in
+from megalfs.hub.cache.owner import HUB_CLIENTS
+from megalfs.hub.cache.search import models_in
 from megalfs.keep.core.keep import VERSIONS, typed_name
 from megalfs.keep.versions import recorded_versions
 
@@ -142,7 +144,7 @@ def _is_outdated(store: Store, held: Holding, names: Container[str]) -> bool:
     """Whether all files of a blob were evicted, or replaced by a pull. A name or a pin keeps its line."""
     if held.state is FileState.WHOLE or held.is_directory or held.is_pinned or str(held.oid) in names:
         return False
-    has_files = any(without_evicted(store, blob).places for blob in store.blobs([held.oid]))
+    has_files = any(without_evicted(store, blob, HUB_CLIENTS).places for blob in store.blobs([held.oid]))
     return not (has_files or is_published_here(store, held.oid))
 
 

@@ -17,7 +17,8 @@ from megalfs.errors import UsageError
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
     from megalfs.engine.formats.ids import Oid
-    from megalfs.engine.pull.request import PullOptions, PullSummary
+    from megalfs.engine.pull.options import PullOptions
+    from megalfs.engine.pull.request import PullSummary
     from megalfs.engine.store.blobs import Store
 
 STDIN = Path("-")

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.config import Settings
-    from megalfs.engine.pull.request import PullOptions, PullSummary
+    from megalfs.engine.pull.options import PullOptions, Scheme
+    from megalfs.engine.pull.request import PullSummary
 
 WAIT_PEERS_S, WAIT_LOST_S = 10.0, 90.0  # as in engine/pull/request.py, whose import would slow every command
 
@@ -146,9 +147,7 @@ def _pull(context: Context) -> int:
 def _options(context: Context, settings: Settings) -> PullOptions:
     from megalfs.engine.formats.hostport import HostPort
     from megalfs.engine.protocol.sources import Sources
-    from megalfs.engine.pull.request import PullOptions
-    from megalfs.hub.core.excerpt import Share
-    from megalfs.hub.pull.target import HfAccess
+    from megalfs.engine.pull.options import PullOptions
 
     args = context.args
     listen = args.listen
@@ -169,15 +168,24 @@ def _options(context: Context, settings: Settings) -> PullOptions:
         linger_s=args.linger,
         listen=listen,
         proxies=context.proxies(),
-        share=Share(args.layers, args.experts),
-        hf=HfAccess.of(
-            context.environ,
-            settings.hub_upstream,
-            proxies=context.proxies(),
-            include=args.include,
-            exclude=args.exclude,
-        ),
+        schemes=_schemes(context, settings),
     )
+
+
+def _schemes(context: Context, settings: Settings) -> list[Scheme]:
+    from megalfs.hub.core.excerpt import Share
+    from megalfs.hub.pull.scheme import HfScheme
+    from megalfs.hub.pull.target import HfAccess
+
+    args = context.args
+    access = HfAccess.of(
+        context.environ,
+        settings.hub_upstream,
+        proxies=context.proxies(),
+        include=args.include,
+        exclude=args.exclude,
+    )
+    return [HfScheme(access, Share(args.layers, args.experts))]
 
 
 def show_summary(context: Context, summary: PullSummary) -> None:
@@ -231,11 +239,14 @@ def _totals(summary: PullSummary) -> str:
 
 def _dry_run(context: Context) -> int:
     """Describes each TARGET from local information, without any request."""
+    from megalfs.engine.pull.options import scheme_of
     from megalfs.engine.pull.targets import describe
 
+    schemes = _schemes(context, context.settings())
     with context.store(create=True) as store:
         for target in context.args.targets:
-            found = describe(store, target)
+            scheme = scheme_of(target, schemes)
+            found = describe(store, target) if scheme is None else scheme.describe(target)
             facts = " ".join(f"{name}={value}" for name, value in found.items() if value is not None)
             context.ui.answer({"target": target, **found}, f"{target}: {facts}")
     return 0

@@ -169,7 +169,7 @@ def _receive(context: Context) -> int:
     from megalfs.cli.running import run_until_signal
     from megalfs.engine.api import unless_stopped
     from megalfs.engine.net.threads import in_daemon_thread
-    from megalfs.engine.pull.request import PullOptions
+    from megalfs.engine.pull.options import PullOptions
     from megalfs.send.protocol import SendCode
     from megalfs.send.receiver import receive
     from megalfs.send.settings import check_can_meet

@@ -96,7 +96,7 @@ def _paths_of(store: Store, target: str) -> list[Path]:
 def _is_found_again(context: Context, files: Iterable[Path]) -> bool:
     """Whether the notes of a `--local-dir` download in `hub_caches` name one of the files."""
     from megalfs.engine.disk.files import real_path
-    from megalfs.hub.cache.notes import notes_of
+    from megalfs.engine.disk.foreign import notes_of
 
     try:
         places = tuple(f"{real_path(place)}/" for place in context.settings().hub_caches)
@@ -106,9 +106,9 @@ def _is_found_again(context: Context, files: Iterable[Path]) -> bool:
 
 
 def _show(context: Context, result: Unpublished, copies: list[Path]) -> None:
+    from megalfs.engine.disk.foreign import is_in_cache
     from megalfs.engine.store.path_marks import spellings
     from megalfs.hub.cache.found import how_to_remove
-    from megalfs.hub.cache.search import is_in_cache
 
     ui, is_dry = context.ui, context.args.dry_run
     facts = {"path": str(result.path), "files": len(result.files), "copies": list(map(str, copies))}

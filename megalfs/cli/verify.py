@@ -24,6 +24,7 @@ from megalfs.hub.cache.cache import SMALL_BYTES_MAX, HfCache
 from megalfs.hub.cache.contents import ModelFile, actual_etag, files_of, model_folder, record_damage
 from megalfs.hub.cache.found import how_to_remove
 from megalfs.hub.cache.notes import is_local_download
+from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.cache.search import candidate_folders, hub_name
 from megalfs.hub.core.values import is_sha1
 
@@ -122,12 +123,17 @@ def _files_meant(store: Store, blob: Blob, prefix: str, text: str) -> list[tuple
     typed = real_path(text)
     if (tree := tree_of(store, blob)) is None:
         own = [place for place in blob.places if real_path(place.path) == typed]
-        return [(blob.oid, place.path) for place in own or without_evicted(store, blob).places or blob.places]
+        return [
+            (blob.oid, place.path)
+            for place in own or without_evicted(store, blob, HUB_CLIENTS).places or blob.places
+        ]
     entries = [entry for entry in tree.entries if entry.path.startswith(prefix)]
     directories = [each for each in blob.directories if real_path(each / prefix) == typed] or blob.directories
     if directories:
         return [(entry.oid, directory / entry.path) for entry in entries for directory in directories]
-    held = (without_evicted(store, each) for each in store.blobs({entry.oid for entry in entries}))
+    held = (
+        without_evicted(store, each, HUB_CLIENTS) for each in store.blobs({entry.oid for entry in entries})
+    )
     return [(each.oid, place.path) for each in held for place in each.places]  # of an earlier version
 
 
@@ -152,7 +158,7 @@ def _everything(context: Context, store: Store | None) -> _Work:
     folders = [each for each in candidate_folders(context.hub_caches()) if model_folder(each) == each]
     if store is None and not folders:
         context.root(create=False)  # raises
-    blobs = [] if store is None else [without_evicted(store, blob) for blob in store.blobs()]
+    blobs = [] if store is None else [without_evicted(store, blob, HUB_CLIENTS) for blob in store.blobs()]
     files = [file for folder in folders for file in files_of(folder, store) if _is_large_or_broken(file)]
     known = {real_path(place.path) for blob in blobs for place in blob.places} if files else set()
     return _Work(blobs, [], [file for file in files if file.real not in known])

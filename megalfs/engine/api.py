@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.lan import no_neighbours
 from megalfs.engine.net.tasks import Tasks, wait_at_most
-from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.node.node import PeerNode, ServiceFactory
 from megalfs.engine.node.ports import HttpServer
 from megalfs.engine.node.twins import find_twin, watch_twins
@@ -27,15 +26,10 @@ from megalfs.engine.protocol.tally import Snapshot
 from megalfs.engine.publish.publishing import PublishedLink, publish_link
 from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.name_lookup import Names
-from megalfs.engine.pull.request import PullOptions, PullSummary
+from megalfs.engine.pull.options import PullOptions, scheme_of
+from megalfs.engine.pull.request import PullSummary
 from megalfs.engine.swarm.peers import OverdueError
-from megalfs.errors import CancelledByUserError, MegalfsError, NotFoundError
-from megalfs.hub.cache.found import FoundModels
-from megalfs.hub.cache.search import Places
-from megalfs.hub.core.values import is_shard, may_lack_data
-from megalfs.hub.others import Others, found_models
-from megalfs.hub.pull.target import HF_SCHEME, HfTarget
-from megalfs.hub.pull.weights import HfWeights
+from megalfs.errors import CancelledByUserError, MegalfsError
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
@@ -97,8 +91,9 @@ async def run_pull(
     """
     loop = asyncio.get_running_loop()
     started = loop.time()
-    node = PeerNode(store, settings, _key(store, create=False), proxies=options.proxies)
-    node.found = _found(store, options, settings)
+    node = PeerNode(store, settings, root_key(store, create=False), proxies=options.proxies)
+    for scheme in options.schemes:
+        scheme.prepare(node, targets)
     sources = options.sources | settings.sources
     is_on_its_own = not (sources.peers or sources.trackers or options.located)
     uses_lan = is_on_its_own and settings.discover
@@ -120,12 +115,7 @@ async def run_pull(
                 listening = str(HostPort(node.host, node.port))
                 pull_file = store.root.processes.write_pull(listen=listening, http_port=node.port)
         if uses_lan:
-            listen = options.listen or settings.listen
-            host = listen.host if listen is not None else ""
-            reads_origin = sources.origins or any(target.startswith(HF_SCHEME) for target in targets)
-            if settings.share and reads_origin:  # others may be about to read the same origin
-                node.neighbours.announce(host, node.port)
-            await node.neighbours.browse(host)
+            await _meet_neighbours(node, options, targets)
         await unless_stopped(stop, pulls.run(targets, names))
         on_progress(pulls.snapshot())
         summary = pulls.summary(loop.time() - started)
@@ -148,45 +138,15 @@ async def run_pull(
         await node.close()
 
 
-async def open_weights(
-    target: HfTarget, options: PullOptions, *, store: Store, settings: Settings
-) -> HfWeights:
-    """Finds the sources of a Hub model's weights. The result can read any part of them.
-
-    Raises:
-        MegalfsError: the Hub refuses or is unavailable, or the model has no safetensors files.
-    """
-    from megalfs.hub.core.model_files import WEIGHTS, named, other_parts
-    from megalfs.hub.pull.lookup import HfLookup  # other pulls start faster without it
-
-    assert options.hf is not None
-    node = PeerNode(store, settings, _key(store, create=False), proxies=options.proxies)
-    try:
-        if settings.discover and (settings.trusted_keys or not node.cluster.is_alone):
-            await node.neighbours.browse("")
-        lookup = HfLookup.of(node, options.hf, Others(node, found_models(node, options.hf.cache)))
-        found = await in_daemon_thread(lookup.files, target)
-        repo = found.target.repo
-        weights = await in_daemon_thread(
-            HfWeights.open, node, options, lookup, repo, found.commit, found.files
-        )
-        others = other_parts(found.files, shards := [shard.file for shard in weights.shards])
-        if not found.target.pattern and all(is_shard(each.path) for each in shards) and may_lack_data(shards):
-            for shard in weights.shards:
-                shard.ranges.close()
-            raise NotFoundError(f"the caches list only these shards of {repo.path}: {named(shards)}")
-        if others := [file for file in others if file.path.endswith(WEIGHTS)]:
-            log.warning("the tensors of %s are left out; open one file to read them", named(others))
-        return weights
-    finally:
-        await node.close()
-
-
-def _found(store: Store, options: PullOptions, settings: Settings) -> FoundModels | None:
-    """Models that this user has already."""
-    if options.hf is None:
-        return None
-    return FoundModels(store, Places.of(options.hf.cache, settings.hub_caches))
+async def _meet_neighbours(node: PeerNode, options: PullOptions, targets: Sequence[str]) -> None:
+    settings = node.settings
+    listen = options.listen or settings.listen
+    host = listen.host if listen is not None else ""
+    has_scheme = any(scheme_of(target, options.schemes) for target in targets)
+    reads_origin = has_scheme or (options.sources | settings.sources).origins
+    if settings.share and reads_origin:  # others may be about to read the same origin
+        node.neighbours.announce(host, node.port)
+    await node.neighbours.browse(host)
 
 
 async def _ends_before(stop: asyncio.Event, work: asyncio.Task[Any]) -> bool:
@@ -270,7 +230,7 @@ async def run_node(
     Raises:
         BusyError: the port is taken, or another node runs on this root.
     """
-    key = _key(store, create=True)
+    key = root_key(store, create=True)
     if store.root.identity.has_moved and not tracker_only:
         key = await _key_after_move(store, settings, key)
     node = PeerNode(store, settings, key, services=services, is_tracker=tracker_only)
@@ -367,7 +327,7 @@ async def _publish_all(
     return [replace(each, link=replace(each.link, peers=peers)) for each in published]
 
 
-def _key(store: Store, *, create: bool) -> SigningKey:
+def root_key(store: Store, *, create: bool) -> SigningKey:
     """Returns the root's key. If the root has none, a pull uses a temporary key for this process."""
     import secrets
 

@@ -39,6 +39,7 @@ from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import OwnNodeError
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.hub.cache.found import FoundModels, cached_id
+from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.cache.search import Places, repo_of
 from megalfs.hub.client import Hub, HubLimitError
 from megalfs.hub.core.values import GIT_ID, CachedCommit, best_of, is_commit, is_sha1, xet_only_error
@@ -495,8 +496,9 @@ def _listed_ids(folder: Path, _stamp: Stamp) -> set[bytes]:
 
 def found_models(node: PeerNode, cache: HfCache) -> FoundModels:
     """The node's `found`; the first service that needs it creates it."""
-    if node.found is None:
+    if not isinstance(node.found, FoundModels):
         node.found = FoundModels(node.store, Places.of(cache, node.settings.hub_caches))
+        node.foreign_owner = HUB_CLIENTS
     return node.found
 
 

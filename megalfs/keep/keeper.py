@@ -36,7 +36,7 @@ from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.pull.blob.blob import joinable_pulls
 from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.name_lookup import Names, WithdrawnError
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.swarm.events import tell
 from megalfs.engine.swarm.troubles import Troubles
 from megalfs.errors import MegalfsError, NotFoundError, SpaceError, UsageError

@@ -25,6 +25,7 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net import reach
 from megalfs.engine.net.threads import each_in_daemon_thread, in_daemon_thread
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
+from megalfs.engine.protocol.link import HF_SCHEME
 from megalfs.engine.protocol.names import NameRecord, SignedName
 from megalfs.engine.publish.ingest import publish_bytes
 from megalfs.engine.pull.request import Located
@@ -35,7 +36,7 @@ from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.hub.answers import HubAnswers, KnownHub
 from megalfs.hub.core.model_files import named, without_copies
 from megalfs.hub.others import Others, found_models
-from megalfs.hub.pull.target import HF_SCHEME, HfAccess, HfTarget
+from megalfs.hub.pull.target import HfAccess, HfTarget
 from megalfs.hub.wanted import WantedFile, are_many
 from megalfs.keep.core.keep import HUB_NAMES
 

@@ -39,6 +39,7 @@ from megalfs.engine.disk.files import (
 )
 from megalfs.engine.disk.mounts import hang_error, hangs, is_gone, real_unless_hanging, using
 from megalfs.engine.disk.open_files import is_any_open
+from megalfs.engine.disk.quota import FREE_SHARE_MIN
 from megalfs.engine.disk.stamp import ChangedError
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.publish.ingest import take_up
@@ -56,6 +57,7 @@ from megalfs.errors import (
     StoreError,
     UsageError,
 )
+from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.keep.core.keep import HUB_NAMES, VERSIONS, Disk, Location, Subscription, Version
 
 if TYPE_CHECKING:
@@ -65,7 +67,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SAVED = ".saved"  # beside `VERSIONS`
-FREE_SHARE_MIN = 20  # a twentieth of a disk is left to its user
 SMALL_NEED_BYTES = 64 << 20  # may come from that reserve: a found model needs room for its small files only
 Inode: TypeAlias = tuple[int, int]
 
@@ -417,7 +418,7 @@ def remove_version(store: Store, version: Version) -> None:
         _move_added_files(store, version)
         _drop_root_copies(store, version)
     with suppress(NotFoundError, UsageError):
-        remove(store, indexed_path(version), is_forced=True)
+        remove(store, indexed_path(version), HUB_CLIENTS, is_forced=True)
     forget_directory(store.root, indexed_path(version))
     with map_os_errors(f"cannot remove {str(path)!r}"):
         if path.is_dir():

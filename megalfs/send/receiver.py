@@ -47,7 +47,8 @@ if TYPE_CHECKING:
     from megalfs.config import Settings
     from megalfs.engine.formats.hostport import HostPort
     from megalfs.engine.protocol.tally import Snapshot
-    from megalfs.engine.pull.request import PullOptions, PullSummary
+    from megalfs.engine.pull.options import PullOptions
+    from megalfs.engine.pull.request import PullSummary
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.swarm.calls import Asker
 

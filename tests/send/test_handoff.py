@@ -22,7 +22,7 @@ from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.tally import Snapshot
 from megalfs.engine.publish.publishing import publish_link
 from megalfs.engine.pull.command import PullSet
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.swarm.calls import Calls
 from megalfs.engine.swarm.questions import Held, WantedBlob
 from megalfs.errors import NotAuthorisedError, NotFoundError, PolicyError, TemporaryError, UsageError

@@ -12,7 +12,7 @@ from nodes import place, running
 from megalfs.config import Settings
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.publish.publishing import publish_link
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.errors import NotFoundError, TemporaryError
 from megalfs.send import receiver
 from megalfs.send.sender import SendingNode

@@ -626,3 +626,15 @@ def _statfs(place: Path | str | int) -> tuple[int, int | None]:
     if code := call_libc(name, subject, answer):
         return code, None
     return 0, int.from_bytes(answer.raw[: ctypes.sizeof(ctypes.c_long)], sys.byteorder) & 0xFFFFFFFF
+
+
+def is_folder(path: Path) -> bool:
+    """Whether a path leads to a directory that this user can reach."""
+    return os.path.isdir(path)  # noqa: PTH112 - `Path.is_dir` raises without permission
+
+
+def drop_link(path: Path) -> None:
+    """Removes the path only if it is a symlink."""
+    with map_os_errors(f"cannot replace {str(path)!r}"), contextlib.suppress(FileNotFoundError):
+        if path.is_symlink():
+            path.unlink()

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from megalfs.engine.disk.mounts import first_mount
 
+FREE_SHARE_MIN = 20  # a twentieth of a disk is left to its user
 ANSWER_S = 1.0  # a firewall may drop the requests to an NFS server's rquotad
 NO_QUOTA_S = 600.0  # a disk without a quota, or without an answer, is not asked again for this long
 # A heading, the column names, and a row: the used KiB, the soft limit, the hard limit, and five other numbers.

@@ -25,7 +25,7 @@ from megalfs.engine.swarm.swarms import Swarms
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
 
 if TYPE_CHECKING:
-    from megalfs.hub.cache.found import FoundModels
+    from megalfs.engine.store.foreign import FoundFiles
 
 PART_BYTES = 512 << 10  # per manifest part; swarm messages wait behind one part at most
 HASHING_S = 2.0  # enough to hash a gigabyte or two
@@ -43,7 +43,7 @@ class Answers:
         swarms: Swarms,
         *,
         absence: Callable[[str, Oid | None], MegalfsError],
-        found_for: Callable[[NodeKey], FoundModels | None],
+        found_for: Callable[[NodeKey], FoundFiles | None],
         hashed: Callable[[Oid, float], Awaitable[bool]],
         may_read: Callable[[NodeKey, Oid], bool],
         readers_of: Callable[[Oid], Set[NodeKey] | None],

@@ -79,8 +79,8 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from megalfs.engine.node.control import SeedOptions
+    from megalfs.engine.store.foreign import ForeignOwner, FoundFiles
     from megalfs.git.repos.table import Repos
-    from megalfs.hub.cache.found import FoundModels
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +120,8 @@ class PeerNode:
         self.link_port = 0  # port of the peer-to-peer layer, if a service added one
         self.keeping: Callable[[], Keeping] = Keeping  # replaced by the service that keeps names
         self.troubles: dict[str, Trouble] = {}  # this machine's problems, for the cluster's operator
-        self.found: FoundModels | None = None  # models found on disk
+        self.found: FoundFiles | None = None  # models found on disk
+        self.foreign_owner: ForeignOwner | None = None  # set together with `found`
         self.seed_options: list[SeedOptions] = []  # from later `seed` commands; they outlast a reload
         self.unpublish_count = 0  # when this changes, running HTTP downloads recheck their blob
         self._hashing: dict[Oid, asyncio.Task[None]] = {}
@@ -130,7 +131,7 @@ class PeerNode:
         labels = Labels(settings.host, settings.rack, settings.zone)
         rng = rng or Random(secrets.randbits(64))  # noqa: S311 - schedules, not secrets
         self.peers = self._make_peers(_peers_options(settings, labels, is_tracker=is_tracker))
-        self.watch = Watch(store, returned=lambda _: self.announcer.wake())
+        self.watch = Watch(store, returned=lambda _: self.announcer.wake(), owner=lambda: self.foreign_owner)
         self.swarms = Swarms(
             store, settings, self.peers, labels=labels, rng=rng, may_read=self.may_read, doubt=self.watch.wake
         )

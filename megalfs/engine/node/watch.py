@@ -24,6 +24,7 @@ from megalfs.engine.net.tasks import wait_at_most
 from megalfs.engine.net.threads import StopSignal
 from megalfs.engine.store.batches import FILES_MAX
 from megalfs.engine.store.blobs import SMALL_FILE_BYTES_MAX, Store
+from megalfs.engine.store.foreign import ForeignOwner
 from megalfs.engine.store.index import Blob
 from megalfs.engine.store.root import Root
 from megalfs.engine.store.state import FileState, state_of
@@ -60,14 +61,22 @@ class Rehashing(Struct):
 class Watch:
     """Watches the files of one node. Start `run` as a background task."""
 
-    def __init__(self, store: Store, *, returned: Callable[[Oid], None]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        *,
+        returned: Callable[[Oid], None],
+        owner: Callable[[], ForeignOwner | None] = lambda: None,
+    ) -> None:
         """
         Args:
             returned: called on the event loop for a blob that is served again.
+            owner: tells which changed files another program has updated.
         """
         self.hashing: Rehashing | None = None
         self._store = store
         self._returned = returned
+        self._owner = owner
         self._loop = asyncio.get_running_loop()
         self._wake = asyncio.Event()
         self._stop = StopSignal()
@@ -223,7 +232,7 @@ class Watch:
         paths, oids = {}, list(news)
         for start in range(0, len(oids), FILES_MAX):
             for blob in self._store.blobs(oids[start : start + FILES_MAX]):
-                left = without_evicted(self._store, blob).places
+                left = without_evicted(self._store, blob, self._owner()).places
                 if left and (news[blob.oid] is not FileState.MISSING or state_of(blob) is FileState.MISSING):
                     paths[blob.oid] = left[0].path
                 if blob.places and news[blob.oid] not in {FileState.WHOLE, FileState.SUSPECT}:

@@ -30,6 +30,7 @@ from megalfs.errors import UsageError
 from megalfs.redact import shown_url
 
 LINK_SCHEME: Final = "megalfs:"
+HF_SCHEME = "hf://"  # hub/ pulls such a TARGET; the hints of the engine only name it
 S3_SCHEME: Final = "s3://"
 LINK_CHARS_MAX = 16 << 10  # shells and chat programs still pass on this length
 URL_CHARS_MAX = 2048

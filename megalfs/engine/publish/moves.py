@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.engine.disk.files import one_spelling, real_path
+from megalfs.engine.disk.foreign import is_cached
 from megalfs.engine.disk.mounts import hangs, real_unless_hanging
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.store.batches import batches
@@ -49,8 +50,6 @@ def moved_files(store: Store, path: Path) -> dict[Path, Oid]:
     """As `files_behind_symlinks`, without files of the root and the Hub's cache, which keep their configured paths."""
     if not (found := files_behind_symlinks(store, path)):
         return {}
-    from megalfs.hub.cache.links import is_cached
-
     own = store.root.blobs, store.root.host / "repos"
     return {
         file: oid

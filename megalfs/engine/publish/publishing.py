@@ -18,6 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.engine.disk.files import exists, map_os_errors
+from megalfs.engine.disk.foreign import has_notes, is_of_client
 from megalfs.engine.disk.nfs import refreshed
 from megalfs.engine.disk.stamp import ChangedError, Stamp
 from megalfs.engine.disk.writers import StillWrittenError, check_not_written
@@ -31,7 +32,6 @@ from megalfs.engine.publish.scan import EXCLUDED, Scan, scan
 from megalfs.engine.store.path_marks import clear_unpublished, note_found, spellings, unpublished_paths
 from megalfs.engine.store.root import is_root
 from megalfs.errors import NotFoundError, PolicyError, UsageError
-from megalfs.hub.cache.notes import has_notes
 
 if TYPE_CHECKING:
     from megalfs.engine.formats.hostport import HostPort
@@ -190,10 +190,6 @@ def _note_cached(store: Store, path: Path, found: Scan | None) -> None:
     else:
         links = () if found is None else (f"{top}/{file.name}" for file in found.files if file.is_link)
         files = [real for real in map(os.path.realpath, links) if not real.startswith(f"{top}/")]
-    if not files:  # spares other paths the import
-        return
-    from megalfs.hub.cache.found import is_of_client
-
     for file in files:
         if is_of_client(real := Path(file).resolve()) and store.index.place_at(real) is None:
             note_found(store.root, real)

@@ -17,6 +17,7 @@ from msgspec import Struct, field
 
 from megalfs.engine.disk.claim import is_temporary
 from megalfs.engine.disk.files import kind_of, map_os_errors
+from megalfs.engine.disk.foreign import is_client_folder
 from megalfs.engine.disk.nfs import refreshed
 from megalfs.engine.disk.stamp import Stamp
 from megalfs.engine.protocol.pathrules import escape_for_terminal, path_fault, paths_faults
@@ -30,7 +31,6 @@ from megalfs.engine.publish.ignore import (
 )
 from megalfs.engine.store.root import is_root
 from megalfs.errors import PolicyError, UsageError
-from megalfs.hub.cache.notes import is_client_folder
 
 DEPTH_MAX = 64
 FAULTS_SHOWN_MAX = 20

@@ -33,7 +33,8 @@ from megalfs.engine.pull.job import Job, Jobs, is_small, sum_snapshots
 from megalfs.engine.pull.lock import PullLock
 from megalfs.engine.pull.lost_origins import LostOrigins, without_origins
 from megalfs.engine.pull.name_lookup import Names, resolve
-from megalfs.engine.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
+from megalfs.engine.pull.options import PullOptions, SchemePull, scheme_of
+from megalfs.engine.pull.request import Located, PulledFile, PullRequest, PullSummary
 from megalfs.engine.pull.small.in_memory import FILE_BYTES_MAX, FILES_MIN
 from megalfs.engine.pull.small.small import SmallJobs
 from megalfs.engine.pull.targets import Wanted
@@ -49,11 +50,9 @@ from megalfs.errors import (
     TemporaryError,
     UsageError,
 )
-from megalfs.hub.pull.target import HF_SCHEME, HfTarget
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
-    from megalfs.hub.pull.model import HfPull
 
 log = logging.getLogger(__name__)
 
@@ -80,12 +79,12 @@ class PullSet:
         self._trees: list[TreeDirectory] = []
         self._opened = ExitStack()  # also has the trees that failed to begin
         self._lock = PullLock()
-        self._hub_pulls: list[HfPull] = []
+        self._scheme_pulls: list[SchemePull] = []
         self._helpers: list[Pull] = []
         self._small: SmallJobs | None = None
         self._merged_sources: dict[Sources, Sources] = {}
         self._stop = StopSignal()
-        self._beginning: HfPull | None = None  # it reads small files, and has no jobs here yet
+        self._beginning: SchemePull | None = None  # it reads small files, and has no jobs here yet
         self._disk = FromDisk(node, options, self._stop)
         self._targets: Sequence[str] = ()
         self._notes: list[str] = []
@@ -103,28 +102,26 @@ class PullSet:
             MegalfsError: the error of a single file, or PartialError if some of several files failed.
         """
         self._targets = targets
-        others = [target for target in targets if not target.startswith(HF_SCHEME)]
-        if others and self._options.share:
-            raise UsageError(f"--layers and --experts are for models at {HF_SCHEME}, not for '{others[0]}'")
+        others = [target for target in targets if scheme_of(target, self._options.schemes) is None]
         try:
             wanted = await self._resolve(others, names)
-            models = await self._ask_hub(each for each in targets if each.startswith(HF_SCHEME))
+            models = await self._look_up(each for each in targets if scheme_of(each, self._options.schemes))
             listed_at = self._node.now()
             if (wanted or models) and self._options.unedited is None:  # a kept version has only one pull
                 await self._lock.acquire(*self._lock_key(wanted))
             if self._node.now() - listed_at > LISTING_S_MAX:
-                models = await self._ask_hub(text for text, _ in models)
+                models = await self._look_up(text for text, _ in models)
             await self._stop.run(remove_left_behind, self._node.store.root)
             await self._plan(wanted)
             for text, pull in models:
-                await self._plan_model(text, pull)
+                await self._begin(text, pull)
             await self._run_all()
             for job in [
                 job for job in self._jobs if job.tree is None and await self._stop.run(_is_tree, job)
             ]:
                 await self._unfold_late(job)
-            for hub_pull in self._hub_pulls:
-                await self._stop.run(hub_pull.finish)
+            for scheme_pull in self._scheme_pulls:
+                await self._stop.run(scheme_pull.finish)
             for each in self._trees:
                 if not any(job.error is not None for job in self._jobs if job.tree == each.oid):
                     self._notes += await self._stop.run(each.finish)
@@ -140,11 +137,11 @@ class PullSet:
         options, settings = self._options, self._node.settings
         place, sources = self._cwd / (options.dest or ""), options.sources | settings.sources
         what: list[object] = [*self._targets, sources.peers, sources.trackers, sources.origins]
-        what += [options.share, options.force, options.wait_peers_s, settings.limit_down]
-        if options.hf is not None:
-            what += [options.hf.hub.url, options.hf.include, options.hf.exclude, options.hf.is_offline]
-            if options.dest is None and not (wanted or options.share):
-                place = options.hf.cache.directory
+        what += [options.force, options.wait_peers_s, settings.limit_down]
+        for own_place, key in (scheme.lock_key(self._targets) for scheme in options.schemes):
+            what.append(key)
+            if options.dest is None and own_place is not None:
+                place = own_place
         if any(each.kind != "tree" for each in wanted):
             what.append(real_path(self._node.store.root.path))  # a file's access list comes with its bytes
         return place, repr(what)
@@ -379,35 +376,25 @@ class PullSet:
         await self._plan([replace(job.wanted, kind="tree")])
         await self._run_all()
 
-    async def _ask_hub(self, targets: Iterable[str]) -> list[tuple[str, HfPull]]:
-        """The targets whose files the Hub lists, with their pulls."""
-        return [(text, pull) for text in targets if (pull := await self._list_model(text)) is not None]
+    async def _look_up(self, targets: Iterable[str]) -> list[tuple[str, SchemePull]]:
+        """The targets whose files their scheme lists, with their pulls."""
+        listed = []
+        for text in targets:
+            scheme = scheme_of(text, self._options.schemes)
+            assert scheme is not None
+            pull = scheme.open(self._node, self._options, text, self._cwd)
+            try:
+                await in_daemon_thread(pull.look_up)
+                listed.append((text, pull))
+            except MegalfsError as error:
+                self._unknown.append((text, error))
+        return listed
 
-    async def _list_model(self, text: str) -> HfPull | None:
-        from megalfs.hub.pull.model import HfPull  # with its modules, 4 % of a pull's start
-
-        options = self._options
-        assert options.hf is not None
-        target = HfTarget.parse(text)
-        directory = None if options.dest is None else self._cwd / options.dest
-        if options.share and directory is None:  # never the cache, whose files are whole
-            directory = self._cwd / target.repo.name.rpartition("/")[2]
-        pull = HfPull(self._node, options, target, directory)
-        try:
-            if directory is not None:
-                with map_os_errors(f"cannot make the directory {str(directory)!r}"):
-                    directory.mkdir(parents=True, exist_ok=True)
-            await in_daemon_thread(pull.look_up)
-        except MegalfsError as error:
-            self._unknown.append((text, error))
-            return None
-        return pull
-
-    async def _plan_model(self, text: str, pull: HfPull) -> None:
+    async def _begin(self, text: str, pull: SchemePull) -> None:
         self._beginning = pull
         try:
             self._jobs.extend(await in_daemon_thread(pull.begin))
-            self._hub_pulls.append(pull)
+            self._scheme_pulls.append(pull)
         except MegalfsError as error:
             self._unknown.append((text, error))
         finally:
@@ -561,8 +548,8 @@ class PullSet:
     def snapshot(self) -> Snapshot:
         """The combined progress of all files."""
         now = self._jobs.snapshot()
-        if (pull := self._beginning) is not None and len(pull.read):
-            now = sum_snapshots([now, replace(pull.read.snapshot(), bytes_total=pull.bytes_total)])
+        if self._beginning is not None and (begun := self._beginning.snapshot()) is not None:
+            now = sum_snapshots([now, begun])
         latest = "" if self._latest is None else self._latest.name
         directory = self._trees[0].path.name if self._trees and len(self._targets) == 1 else ""
         return replace(
@@ -594,7 +581,7 @@ class PullSet:
             seconds=seconds,
             notes=[
                 *self._notes,
-                *(note for each in self._hub_pulls for note in each.notes),
+                *(note for each in self._scheme_pulls for note in each.notes),
                 *(note for pull in pulls for note in pull.notes),
             ],
         )

@@ -10,7 +10,8 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.engine.disk.files import map_os_errors, mode_with_x, real_path, refresh_attributes
+from megalfs.engine.disk.files import drop_link, map_os_errors, mode_with_x, real_path, refresh_attributes
+from megalfs.engine.disk.foreign import is_in_cache, is_of_client
 from megalfs.engine.disk.mounts import wait_for
 from megalfs.engine.disk.nfs import refreshed
 from megalfs.engine.disk.stamp import ChangedError, Stamp, stamp_of
@@ -19,16 +20,13 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.threads import StopSignal
 from megalfs.engine.publish.ingest import take_up
 from megalfs.engine.pull.job import Job, is_small
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.batches import BLOBS_MAX
 from megalfs.engine.store.holdings import is_published_here
 from megalfs.engine.store.index import Place
 from megalfs.engine.store.path_marks import is_found, note_creating, note_found, note_writing
 from megalfs.engine.writing.link_file import has_modes, is_own_link, link_file
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, StoreError
-from megalfs.hub.cache.cache import drop_link
-from megalfs.hub.cache.found import is_of_client, restore_name, take_up_found
-from megalfs.hub.cache.search import is_in_cache
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
@@ -292,7 +290,8 @@ class FromDisk:
 
     def _is_cached(self, job: Job, found: Path) -> bool:
         """Whether a file in a Hub client's cache is the wanted blob. The client still owns it."""
-        store, oid = self._node.store, job.wanted.oid
+        store, oid, owner = self._node.store, job.wanted.oid, self._node.foreign_owner
+        assert owner is not None  # only its scheme makes such jobs
         read = 0
 
         def count(size: int) -> None:
@@ -302,9 +301,9 @@ class FromDisk:
 
         for _ in range(TRIES_MAX):
             if stamp_of(found) is None:
-                restore_name(found)
+                owner.restore_name(found)
             before = stamp_of(found)
-            if take_up_found(store, found, oid, progress=count, is_shared=True):
+            if owner.take_up(store, found, oid, count):
                 return True
             if stamp_of(found) == before:
                 if job.refusal and before and read < before.size and os.access(found, os.R_OK):

@@ -24,7 +24,7 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.lan import no_neighbours
 from megalfs.engine.net.web.s3 import Bucket
 from megalfs.engine.node.record_questions import RecordQuestions
-from megalfs.engine.protocol.link import S3_SCHEME
+from megalfs.engine.protocol.link import HF_SCHEME, S3_SCHEME
 from megalfs.engine.protocol.names import SignedName, parse_name
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault
@@ -37,7 +37,6 @@ from megalfs.engine.swarm.asking import BUCKET_S, ask_all, lookups_of
 from megalfs.engine.swarm.peers import OverdueError, Peers
 from megalfs.engine.swarm.questions import Meant, WantedMeaning
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, PolicyError, TemporaryError
-from megalfs.hub.pull.target import HF_SCHEME
 
 log = logging.getLogger(__name__)
 

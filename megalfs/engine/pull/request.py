@@ -1,11 +1,11 @@
 """The inputs and results of a pull, as plain values.
 
-`PullOptions` and `PullSummary` describe a whole command. `PullRequest` describes one blob.
+`PullSummary` describes a whole command. `PullRequest` describes one blob.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,16 +13,12 @@ from msgspec import Struct, field
 
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk.target import Directory
-from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.protocol.tally import Tally
-from megalfs.hub.core.excerpt import Share
 
 if TYPE_CHECKING:
     from asyncio import Task
-
-    from megalfs.hub.pull.target import HfAccess
 
 WAIT_PEERS_S = 10.0
 """How long to wait for a first source."""
@@ -44,36 +40,6 @@ class Located(Struct, frozen=True):
     def __or__(self, other: Located) -> Located:
         origins = {**self.origins, **other.origins}
         return Located(origins, self.manifests + other.manifests, self.late + other.late)
-
-
-class PullOptions(Struct, frozen=True, kw_only=True):
-    """The options of a pull command, apart from its targets.
-
-    Attributes:
-        unedited: a directory whose files are never edited, so identical files in it may share an inode.
-        hf: the Hub that `hf://` means, and the cache of its clients.
-        share: the parts to pull of the models that `hf://` names.
-        admit: called with a tree's blobs and their sizes before any is fetched. May raise SpaceError.
-        is_secret: all blobs belong to a gated or private model.
-        contents: the proven bytes of small blobs that the caller has read already.
-    """
-
-    dest: Path | None = None
-    is_dest_directory: bool = False  # DEST was typed with a trailing slash
-    sources: Sources = field(default_factory=Sources)
-    located: Mapping[Oid, Located] = field(default_factory=dict)
-    force: bool = False
-    wait_peers_s: float = WAIT_PEERS_S
-    wait_lost_s: float = WAIT_LOST_S
-    linger_s: float = 0.0
-    listen: HostPort | None = None
-    proxies: Mapping[str, str] = field(default_factory=dict)
-    unedited: Path | None = None
-    admit: Callable[[Mapping[Oid, int]], Awaitable[None]] | None = None
-    hf: HfAccess | None = None
-    share: Share = field(default_factory=Share)
-    is_secret: bool = False
-    contents: Mapping[Oid, bytes] = field(default_factory=dict)
 
 
 class PulledFile(Struct, frozen=True):

@@ -21,7 +21,7 @@ from msgspec import Struct, field
 from megalfs.engine.disk.files import exists, one_spelling
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.formats.pointer import POINTER_BYTES_MAX, Pointer, pointer_damage
-from megalfs.engine.protocol.link import LINK_SCHEME, Kind, Link, parse_http_url
+from megalfs.engine.protocol.link import HF_SCHEME, LINK_SCHEME, Kind, Link, parse_http_url
 from megalfs.engine.protocol.names import parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault, unbroken
 from megalfs.engine.protocol.sources import Sources
@@ -29,7 +29,6 @@ from megalfs.engine.publish.moves import files_behind_symlinks, trees_at
 from megalfs.engine.pull.request import Located
 from megalfs.engine.writing.gc import half_done
 from megalfs.errors import NotFoundError, UsageError
-from megalfs.hub.pull.target import HF_SCHEME, HfTarget
 
 if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
@@ -66,13 +65,13 @@ class Target(Struct, frozen=True):
 
     Attributes:
         kind: `directory` is a directory of pointer files. `file` is a file that is not a pointer. `name` is a
-            published name, even if `path` exists. `hub` is a target that only the Hub can resolve.
+            published name, even if `path` exists.
         path: the text as a path, which may not exist.
         wanted: the blobs that the text itself identifies. Empty for a name or a file.
     """
 
     text: str
-    kind: Literal["link", "pointer", "directory", "oid", "file", "name", "hub"]
+    kind: Literal["link", "pointer", "directory", "oid", "file", "name"]
     path: Path
     wanted: tuple[Wanted, ...] = ()
 
@@ -115,9 +114,6 @@ def read_target(text: str, *, cwd: Path) -> Target:
 
 
 def _read_link(text: str, path: Path) -> Target:
-    if text.startswith(HF_SCHEME):
-        HfTarget.parse(text)
-        return Target(text, "hub", path)
     is_link = text.lower().startswith(LINK_SCHEME)
     return Target(text, "link", path, (_from_link(Link.parse(text)) if is_link else _from_url(text),))
 
@@ -330,9 +326,6 @@ def _named(store: Store, name: str) -> Blob | None:
 def describe(store: Store, text: str) -> dict[str, object]:
     """Describes a TARGET: its kind, its oid if known, its size, and whether it is here. Raises like a pull."""
     target = read_target(text, cwd=Path.cwd())
-    if target.kind == "hub":
-        named = HfTarget.parse(text)
-        return {"kind": target.kind, "repository": named.repo.path, "revision": named.revision}
     if target.kind == "directory":
         return {"kind": target.kind, "pointers": len(target.wanted)}
     blob = _blob_of(store, target)

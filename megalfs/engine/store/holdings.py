@@ -14,16 +14,16 @@ from msgspec.structs import replace
 
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree, listed_files
 from megalfs.engine.disk.files import real_path
+from megalfs.engine.disk.foreign import is_cached
 from megalfs.engine.disk.mounts import is_gone, real_unless_hanging
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.store.path_marks import was_found
 from megalfs.engine.store.state import FileState, place_state
 from megalfs.errors import MegalfsError
-from megalfs.hub.cache.contents import is_updated
-from megalfs.hub.cache.links import is_cached
 
 if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.foreign import ForeignOwner
     from megalfs.engine.store.index import Blob, Place
 
 
@@ -129,14 +129,14 @@ def is_published_here(store: Store, oid: Oid) -> bool:
     return key.public in signers or not signers.isdisjoint(store.root.identity.earlier_keys())
 
 
-def without_evicted(store: Store, blob: Blob) -> Blob:
+def without_evicted(store: Store, blob: Blob, owner: ForeignOwner | None) -> Blob:
     """Leaves out the files of Hub models that their owner has removed or updated. Clients do not tell the index."""
 
     def is_evicted(place: Place) -> bool:
         if place_state(place, blob.size, may_wait=False) in {FileState.WHOLE, FileState.UNREADABLE}:
             return False
         if os.path.lexists(place.path):
-            return is_updated(place.path, blob.oid)
+            return owner is not None and owner.is_updated(place.path, blob.oid)
         return is_cached(place.path) or was_found(store.root, place.path)
 
     left = tuple(place for place in blob.places if not is_evicted(place))

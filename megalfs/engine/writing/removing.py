@@ -10,29 +10,29 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree, TreeEntry
-from megalfs.engine.disk.files import map_os_errors, one_spelling, real_path
+from megalfs.engine.disk.files import is_folder, map_os_errors, one_spelling, real_path
+from megalfs.engine.disk.foreign import is_cached, repo_folder
 from megalfs.engine.disk.mounts import is_gone, real_unless_hanging
 from megalfs.engine.disk.stamp import ChangedError
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.publish.moves import moved_files, trees_around, trees_at
 from megalfs.engine.store.batches import batches
 from megalfs.engine.store.holdings import is_published_here
-from megalfs.engine.store.path_marks import begun_versions
+from megalfs.engine.store.path_marks import begun_versions, is_found
 from megalfs.engine.writing.gc import GcReport, HalfDone, half_done
 from megalfs.engine.writing.journal import remove_left_behind
 from megalfs.errors import BusyError, NotFoundError, PolicyError, UsageError
-from megalfs.hub.cache.directory import HfDirectory, noted_directories, pulled_files
-from megalfs.hub.cache.found import check_ours, how_to_remove
-from megalfs.hub.cache.links import is_cached, links_to, repo_folder
-from megalfs.hub.cache.search import is_folder, repo_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.foreign import Download, ForeignOwner
 
 
-def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: bool = False) -> GcReport:
+def remove(
+    store: Store, what: Oid | Path, owner: ForeignOwner, *, is_forced: bool = False, is_dry: bool = False
+) -> GcReport:
     """Removes a published or pulled file or directory, or the remains of its pull, and stops serving it.
 
     In a directory, only the files that were published or pulled with it are removed; the report's `places` lists them.
@@ -40,6 +40,7 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     is removed with its last link, and links are removed with their blob.
 
     Args:
+        owner: knows the files of other programs. It is required, since `rm` would otherwise delete them.
         is_forced: also remove changed files, and every copy if an oid has several.
         is_dry: only report what would be removed.
 
@@ -61,51 +62,57 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
         for each in half_done(store.root)
         if each.oid == what or any(_is_below(each.target, target) for target in targets)
     ]
-    chosen = _removable(store, what, targets, partials, is_forced=is_forced)
+    chosen = _removable(store, owner, what, targets, partials, is_forced=is_forced)
     with map_os_errors("cannot remove everything"):
-        _remove_files(store, _remove_cache_links(chosen, set(targets), report), report)
-        for directory, name in () if is_dry else _noted_files(store, report.places).values():
+        _remove_files(store, _remove_cache_links(owner, chosen, set(targets), report), report)
+        for directory, name in () if is_dry else _noted_files(store, owner, report.places).values():
             directory.forget(name)
         for each in partials:
             report.partials.append(each.part)
             report.remove(each.part)
             report.remove(each.state)
         for target in targets:
-            _remove_directories(store, target, report.places, report)
+            _remove_directories(store, owner, target, report.places, report)
     if isinstance(what, Oid):
         _forget_if_gone(store, what, report)
     return report
 
 
 def _removable(
-    store: Store, what: Oid | Path, targets: list[Path], partials: list[HalfDone], *, is_forced: bool
+    store: Store,
+    owner: ForeignOwner,
+    what: Oid | Path,
+    targets: list[Path],
+    partials: list[HalfDone],
+    *,
+    is_forced: bool,
 ) -> list[tuple[Path, Oid]]:
     """The files that `remove` deletes. Raises its errors."""
     for target in targets:
-        _check_link(store, target)
+        _check_link(store, owner, target)
     chosen = [(path, oid) for target in targets for path, oid in _files_at(store, target)]
     paths = {*(path for path, _ in chosen), *(each.target for each in partials)}
     is_directory = isinstance(what, Path) and any(one_spelling(each) != one_spelling(what) for each in paths)
     listed: set[Path] = set()
-    noted: dict[Path, tuple[HfDirectory, str]] = {}
+    noted: dict[Path, tuple[Download, str]] = {}
     is_loose = False
     if is_directory or (isinstance(what, Oid) and any(map(is_folder, targets))):
         is_in_tree = not is_directory or _is_in_tree(store, targets[0])
         if is_in_tree:
             listed = _of_trees(store, targets, chosen)
         if is_directory:
-            noted = _of_download(store, targets[0], dict(chosen).keys() - listed)
+            noted = _of_download(store, owner, targets[0], dict(chosen).keys() - listed)
         is_loose = not (listed or noted or (is_in_tree and (partials or not chosen)))
         if not is_loose:
             chosen = [(path, oid) for path, oid in chosen if path in noted or path in listed]
     links = {path for path in listed if path.is_symlink() and not is_cached(path)}  # their targets stay
-    check_ours(store.root, [path for path, _ in chosen if path not in links])
+    _check_ours(store, owner, [path for path, _ in chosen if path not in links])
     for target in targets:
-        if _belongs_to_cache(store, target, is_known=bool(chosen or partials)):
+        if _belongs_to_cache(store, owner, target, is_known=bool(chosen or partials)):
             raise PolicyError(
-                f"{str(target)!r} belongs to the Hugging Face cache", hint=how_to_remove(target)
+                f"{str(target)!r} belongs to the Hugging Face cache", hint=owner.how_to_remove(target)
             )
-    if not chosen and not partials and not _is_recorded(store, what):
+    if not chosen and not partials and not _is_recorded(store, owner, what):
         raise NotFoundError(f"nothing at {str(what)!r} was published or pulled", hint="megalfs ls")
     if is_loose:
         raise UsageError(
@@ -119,7 +126,17 @@ def _removable(
     return chosen
 
 
-def _is_recorded(store: Store, what: Oid | Path) -> bool:
+def _check_ours(store: Store, owner: ForeignOwner, paths: Iterable[Path]) -> None:
+    """Raises PolicyError if a file was there before megalfs."""
+    for path in paths:
+        if is_found(store.root, path):
+            raise PolicyError(
+                f"{str(path)!r} was here before megalfs or was moved here, and stays",
+                hint=owner.how_to_remove(path),
+            )
+
+
+def _is_recorded(store: Store, owner: ForeignOwner, what: Oid | Path) -> bool:
     """Whether an oid is known, or a pull has begun in a directory. It may have ended before its first file."""
     if isinstance(what, Oid):
         return store.find(what) is not None
@@ -127,7 +144,8 @@ def _is_recorded(store: Store, what: Oid | Path) -> bool:
         return True
     if not is_folder(what) or what.is_symlink():
         return False
-    noted = [what / file.path for file in pulled_files(what)]  # present ones may be another machine's
+    here = (each for each in owner.downloads_around(store, what.absolute()) if each.path == what.absolute())
+    noted = [what / name for each in here for name in each.names()]  # present ones may be another machine's
     return bool(trees_at(store, what) or (noted and all(map(is_gone, noted))))
 
 
@@ -152,15 +170,19 @@ def _listed_around(store: Store, target: Path) -> Iterator[tuple[str, Oid]]:
                 yield from ((f"{directory}/{each.path}", each.oid) for each in _entries(store, version))
 
 
-def _of_download(store: Store, target: Path, files: Iterable[Path]) -> dict[Path, tuple[HfDirectory, str]]:
+def _of_download(
+    store: Store, owner: ForeignOwner, target: Path, files: Iterable[Path]
+) -> dict[Path, tuple[Download, str]]:
     """As `_noted_files`, for the download that is or contains the target. Those further down stay."""
-    is_around = cache(lambda directory: _is_below(real_path(target), directory.path))
-    return {path: each for path, each in _noted_files(store, files).items() if is_around(each[0])}
+    is_around = cache(lambda directory: _is_below(real_path(target), directory))
+    return {path: each for path, each in _noted_files(store, owner, files).items() if is_around(each[0].path)}
 
 
-def _noted_files(store: Store, files: Iterable[Path]) -> dict[Path, tuple[HfDirectory, str]]:
+def _noted_files(
+    store: Store, owner: ForeignOwner, files: Iterable[Path]
+) -> dict[Path, tuple[Download, str]]:
     """Those of the files that `pull hf:// -o DIR` wrote, each with DIR and its path there."""
-    around = cache(lambda folder: [HfDirectory(store, each) for each in noted_directories(folder)])
+    around = cache(lambda folder: owner.downloads_around(store, folder))
     return {
         file: (directory, name)
         for file in files
@@ -170,7 +192,7 @@ def _noted_files(store: Store, files: Iterable[Path]) -> dict[Path, tuple[HfDire
 
 
 def _check_unchanged(
-    store: Store, files: Iterable[tuple[Path, Oid]], noted: Mapping[Path, tuple[HfDirectory, str]]
+    store: Store, files: Iterable[tuple[Path, Oid]], noted: Mapping[Path, tuple[Download, str]]
 ) -> None:
     """A file with a note must have the noted bytes, since the index also lists an edit that was published."""
     size_of = cache(lambda oid: next((blob.size for blob in store.blobs([oid])), None))
@@ -196,7 +218,7 @@ def _is_below(file: Path, path: Path) -> bool:
     return file.is_relative_to(path) or one_spelling(file).is_relative_to(real_path(path))
 
 
-def _check_link(store: Store, path: Path) -> None:
+def _check_link(store: Store, owner: ForeignOwner, path: Path) -> None:
     """Refuses a symlink to a directory, unless its present files were published or pulled under the symlink's name."""
     if not (os.path.islink(path) and is_folder(path)) or store.index.has_below(path):  # noqa: PTH114 - never raises
         return
@@ -206,7 +228,7 @@ def _check_link(store: Store, path: Path) -> None:
     if tree is not None and set(trees_at(store, real).values()) == {tree}:
         is_named = not files or any((real / each.path, each.oid) in files for each in _entries(store, tree))
     else:
-        is_named = not files or repo_of(path.name) is not None  # the cache has its own refusal
+        is_named = not files or owner.is_repository(path.name)  # the cache has its own refusal
     if not is_named:
         raise NotFoundError(
             f"{str(path)!r} is only a symlink, and was not published or pulled",
@@ -214,16 +236,18 @@ def _check_link(store: Store, path: Path) -> None:
         )
 
 
-def _belongs_to_cache(store: Store, path: Path, *, is_known: bool) -> bool:
+def _belongs_to_cache(store: Store, owner: ForeignOwner, path: Path, *, is_known: bool) -> bool:
     """Whether a path is a repository's directory in a cache, or something in it that is unknown or was published."""
     if is_cached(path) and any(is_published_here(store, oid) for _, oid in _files_at(store, path)):
         return True
     folders = [path] if is_known or not os.path.lexists(path) else [path, *path.parents]
-    return any(repo_of(each.name) and is_folder(each) for each in folders) and not _is_in_tree(store, path)
+    return any(owner.is_repository(each.name) and is_folder(each) for each in folders) and not _is_in_tree(
+        store, path
+    )
 
 
 def _remove_cache_links(
-    files: Iterable[tuple[Path, Oid]], targets: set[Path], report: GcReport
+    owner: ForeignOwner, files: Iterable[tuple[Path, Oid]], targets: set[Path], report: GcReport
 ) -> list[tuple[Path, Oid]]:
     """Removes the links of the targets that are files in the Hub's cache. Returns the files that are left to remove."""
     left = []
@@ -232,7 +256,7 @@ def _remove_cache_links(
         if folder is None or (blob := real_path(path)).parent != real_path(folder / "blobs"):
             left.append((path, oid))
             continue
-        links = list(links_to(blob, folder))
+        links = list(owner.links_to(blob, folder))
         doomed = [path] if path.is_symlink() else links
         for link in doomed:
             report.places.append(link)
@@ -317,25 +341,27 @@ def _forget_if_gone(store: Store, oid: Oid, report: GcReport) -> None:
         report.freed_bytes += store.forget(oid)
 
 
-def _clear_unfinished(store: Store, target: Path) -> set[Path]:
+def _clear_unfinished(store: Store, owner: ForeignOwner, target: Path) -> set[Path]:
     """Removes temporary files, and the notes of missing files. Returns the directories that pulls have made."""
     remove_left_behind(store.root)
     made = set(map(Path, {path.rpartition("/")[0] for path, _ in _listed_around(store, target)}))
-    for directory in noted_directories(top := real_path(target)):
-        for file in pulled_files(directory):
-            if (path := directory / file.path).is_relative_to(top) and is_gone(path):
-                HfDirectory(store, directory).forget(file.path)
+    for download in owner.downloads_around(store, top := real_path(target)):
+        for name in download.names():
+            if (path := download.path / name).is_relative_to(top) and is_gone(path):
+                download.forget(name)
                 made.add(path.parent)
     return made
 
 
-def _remove_directories(store: Store, target: Path, paths: Iterable[Path], report: GcReport) -> None:
+def _remove_directories(
+    store: Store, owner: ForeignOwner, target: Path, paths: Iterable[Path], report: GcReport
+) -> None:
     """Removes the directories that are empty now. Forgets their trees last, so that a retry still finds them."""
     if report.is_dry:
         return
     top, parents = real_path(target), {path.parent for path in paths}
     if is_folder(target) or store.index.directory_at(target) is not None:
-        parents |= _clear_unfinished(store, target)
+        parents |= _clear_unfinished(store, owner, target)
     above = {each for parent in (*parents, *map(real_path, parents)) for each in (parent, *parent.parents)}
     directories = {each for each in map(real_path, above) if each.is_relative_to(top)}
     for directory in sorted(directories - {top} if target.is_symlink() else directories, reverse=True):

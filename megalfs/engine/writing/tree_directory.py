@@ -24,6 +24,7 @@ from megalfs.engine.disk.files import (
     real_path,
     write_json,
 )
+from megalfs.engine.disk.foreign import is_of_client
 from megalfs.engine.disk.mounts import is_gone
 from megalfs.engine.disk.nfs import refreshed
 from megalfs.engine.disk.stamp import Stamp
@@ -35,14 +36,13 @@ from megalfs.engine.store.batches import batches
 from megalfs.engine.store.path_marks import is_found, move_found, versions_note
 from megalfs.engine.writing.link_file import is_own_link
 from megalfs.errors import MegalfsError, PolicyError, SpaceError
-from megalfs.hub.cache.found import is_of_client
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.foreign import FoundFiles
     from megalfs.engine.store.root import Root
-    from megalfs.hub.cache.found import FoundModels
 
 SHOWN_MAX = 3
 
@@ -68,7 +68,7 @@ class TreeDirectory:
         self._paths = sorted(self._files)
         self._note = versions_note(store.root, self.path)
 
-    def begin(self, *, may_mix: bool, found: FoundModels | None) -> None:
+    def begin(self, *, may_mix: bool, found: FoundFiles | None) -> None:
         """Creates the directory, or checks that it holds no unrelated files.
 
         Args:
@@ -200,7 +200,7 @@ class TreeDirectory:
                 if path not in self._files:
                     yield path
 
-    def _check_space(self, models: FoundModels | None) -> None:
+    def _check_space(self, models: FoundFiles | None) -> None:
         existing = next(each for each in (self.path, *self.path.parents) if each.is_dir())
         with map_os_errors(f"cannot use {str(existing)!r}"):
             found = os.statvfs(existing)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from megalfs.engine.disk.quota import FREE_SHARE_MIN
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.tasks import Tasks
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
@@ -25,7 +26,6 @@ from megalfs.git.lfs.pointers import pointers_of
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.transfer import Transfer
 from megalfs.git.repos.repo_queue import RepoQueue
-from megalfs.keep.versions import FREE_SHARE_MIN
 
 if TYPE_CHECKING:
     from megalfs.engine.formats.pointer import Pointer

@@ -125,7 +125,7 @@ class MangoStorage:
         from megalfs.engine.api import run_pull
         from megalfs.engine.formats.ids import Oid
         from megalfs.engine.net.event_loop import run_loop
-        from megalfs.engine.pull.request import PullOptions
+        from megalfs.engine.pull.options import PullOptions
         from megalfs.engine.store.blobs import Store
 
         if not all(each.size for each in names):

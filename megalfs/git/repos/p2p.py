@@ -28,10 +28,11 @@ from megalfs.engine.net.resolved_hosts import ResolvedHosts
 from megalfs.engine.net.sockets import reachable_host
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import asker
+from megalfs.engine.protocol.node_address import NodeAddress
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, NotFoundError, StoreError
 from megalfs.git.repos import gossip as gossip_driver
-from megalfs.git.repos.core.announcements import Announcement, NodeAddress, NodeBody
+from megalfs.git.repos.core.announcements import Announcement, NodeBody
 from megalfs.git.repos.gossip import GossipDriver
 from megalfs.git.repos.known_nodes import KnownNode
 from megalfs.version import __version__

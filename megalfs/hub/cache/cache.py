@@ -27,7 +27,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.engine.disk.claim import is_temporary
-from megalfs.engine.disk.files import UNSUPPORTED, has_bytes, map_os_errors, nonce, real_path, write_atomic
+from megalfs.engine.disk.files import (
+    UNSUPPORTED,
+    drop_link,
+    has_bytes,
+    map_os_errors,
+    nonce,
+    real_path,
+    write_atomic,
+)
 from megalfs.engine.disk.stamp import Stamp
 from megalfs.engine.disk.target import make_parent
 from megalfs.engine.formats.ids import Oid
@@ -365,13 +373,6 @@ def _allows_symlinks(directory: Path, _device: int) -> bool:
         with suppress(OSError):
             probe.unlink()
     return True
-
-
-def drop_link(path: Path) -> None:
-    """Removes the path only if it is a symlink."""
-    with map_os_errors(f"cannot replace {str(path)!r}"), suppress(FileNotFoundError):
-        if path.is_symlink():
-            path.unlink()
 
 
 def token_path(environ: Mapping[str, str]) -> Path:

@@ -16,16 +16,15 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.engine.disk.files import real_path
+from megalfs.engine.disk.files import is_folder, real_path
+from megalfs.engine.disk.foreign import has_notes, repo_folder
 from megalfs.engine.disk.stamp import ChangedError, open_regular
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.store.verify import hash_fd
 from megalfs.hub.cache.cache import LOCAL_TREES, SMALL_BYTES_MAX, local_files, stored_files
 from megalfs.hub.cache.directory import NOTES, pulled_files
 from megalfs.hub.cache.found import LISTS_NAME
-from megalfs.hub.cache.links import repo_folder
-from megalfs.hub.cache.notes import has_notes, noted_etag, noted_files
-from megalfs.hub.cache.search import is_folder
+from megalfs.hub.cache.notes import noted_etag, noted_files
 from megalfs.hub.core.values import GIT_BYTES_MAX, is_commit, is_sha1
 
 if TYPE_CHECKING:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.claim import remove_overtaken
+from megalfs.engine.disk.files import is_folder
 from megalfs.engine.disk.mounts import is_gone
 from megalfs.engine.disk.target import Directory, check_target
 from megalfs.engine.formats.ids import Oid
@@ -25,7 +26,6 @@ from megalfs.engine.protocol.pathrules import parents_of
 from megalfs.engine.writing.link_file import is_own_link
 from megalfs.errors import MegalfsError
 from megalfs.hub.cache.notes import is_local_download
-from megalfs.hub.cache.search import is_folder
 from megalfs.hub.core.values import HfFile, is_sha1
 
 if TYPE_CHECKING:
@@ -53,6 +53,10 @@ class HfDirectory:
         note = self.path / NOTES / file.path / f"{file.size}-{prefix}{file.etag}{self._suffix}"
         with suppress(OSError, MegalfsError), closing(Directory(self.path)) as directory:
             os.close(directory.open_parent(note / "inside"))
+
+    def names(self) -> Iterator[str]:
+        """The files that pulls have written here, or were about to write."""
+        return (file.path for file in pulled_files(self.path))
 
     def has_note(self, file: HfFile) -> bool:
         """Whether a pull has written these bytes at this path, or is about to."""

@@ -26,7 +26,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from megalfs.engine.disk.files import exists, real_path
+from megalfs.engine.disk.files import exists, is_folder, real_path
+from megalfs.engine.disk.foreign import REPO_FOLDER, is_in_cache
 from megalfs.engine.disk.mounts import hangs, is_gone, thread_time, wait_for, waiting, watched
 from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, stamp_of
 from megalfs.engine.formats.ids import Oid
@@ -34,12 +35,10 @@ from megalfs.engine.publish.ingest import take_up
 from megalfs.engine.store.path_marks import is_found, note_found, pulled_at
 from megalfs.engine.store.root import REPOS_NAME
 from megalfs.engine.writing.link_file import can_link
-from megalfs.errors import MegalfsError, PolicyError
+from megalfs.errors import MegalfsError
 from megalfs.hub.cache.cache import HfCache, small_unlinked_in
 from megalfs.hub.cache.guesses import Guesses
-from megalfs.hub.cache.notes import notes_of
 from megalfs.hub.cache.search import (
-    REPO_FOLDER,
     FoundFile,
     Model,
     Places,
@@ -47,8 +46,6 @@ from megalfs.hub.cache.search import (
     candidate_folders,
     directories_in,
     download_folders,
-    is_folder,
-    is_in_cache,
     large_files,
     models_in,
     repo_of,
@@ -58,7 +55,6 @@ from megalfs.hub.core.values import CachedCommit, HfFile, HfRepo, best_of, merge
 
 if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
-    from megalfs.engine.store.root import Root
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +64,6 @@ REREAD_S_MIN = 10.0  # the pause after a failed read, or RESCAN_REST times its d
 KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
 LISTS_NAME = "hub-lists"  # in the root; see `note_list`
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
-_SNAPSHOT = re.compile(r"/(models|datasets|spaces|kernels)--[^/]+/snapshots/")
 _restricting = threading.RLock()  # SQLite has no queue: threads that write at once would sleep and try again
 
 
@@ -117,6 +112,10 @@ class FoundModels:
     def models(self) -> list[Model]:
         """The models by name."""
         return watched(partial(models_in, self._places))
+
+    def names(self) -> list[str]:
+        """The names of the models."""
+        return [model.name for model in self.models()]
 
     def scan(self) -> set[Oid]:
         """Lists the directories again. Returns the ids to announce: all large files, and `cached_id` of each model."""
@@ -596,22 +595,6 @@ def is_users_blob(store: Store, file: HfFile, place: Path) -> bool:
         return store.oid_at(place) is not None
     known = store.index.place_at(real_path(place))
     return known is not None and known[0] != file.oid and os.path.lexists(place)
-
-
-def is_of_client(path: Path) -> bool:
-    """Whether a file is in a cache, or has the note of a `--local-dir` download."""
-    real = real_path(path)
-    return _SNAPSHOT.search(str(real)) is not None or is_in_cache(real) or any(notes_of(str(real)))
-
-
-def check_ours(root: Root, paths: Iterable[Path]) -> None:
-    """Raises PolicyError if a file was there before megalfs."""
-    for path in paths:
-        if is_found(root, path):
-            raise PolicyError(
-                f"{str(path)!r} was here before megalfs or was moved here, and stays",
-                hint=how_to_remove(path),
-            )
 
 
 def how_to_remove(path: Path) -> str:

@@ -12,24 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.files import real_path
-from megalfs.hub.cache.search import is_folder, is_in_cache, repo_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-
-def repo_folder(path: Path) -> Path | None:
-    """The repository's directory that has this path below its `blobs` or `snapshots`."""
-    for folder in (each.parent for each in (path, *path.parents) if each.name in {"blobs", "snapshots"}):
-        # A directory that was moved and linked back may have any name.
-        if repo_of(folder.name) or all(is_folder(folder / name) for name in ("blobs", "snapshots", "refs")):
-            return folder
-    return None
-
-
-def is_cached(path: Path) -> bool:
-    """Whether a path is among the blobs or snapshots of a cache. It need not exist."""
-    return is_in_cache(path) or repo_folder(path) is not None
 
 
 def links_to(blob: Path, folder: Path) -> Iterator[Path]:

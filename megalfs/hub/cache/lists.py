@@ -14,13 +14,12 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from megalfs.engine.disk.files import exists, optional_file, write_atomic
+from megalfs.engine.disk.files import exists, is_folder, optional_file, write_atomic
 from megalfs.engine.disk.mounts import is_gone
 from megalfs.engine.protocol.pathrules import work_tree_fault
 from megalfs.errors import MegalfsError
 from megalfs.hub.cache.cache import LOCAL_TREES
 from megalfs.hub.cache.directory import NOTES
-from megalfs.hub.cache.search import is_folder
 from megalfs.hub.core.values import CachedCommit, HfRepo, is_commit
 
 _LISTS = "hub-directories"

@@ -13,31 +13,20 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from megalfs.engine.disk.foreign import NOTE_FOLDERS, notes_of
+
 NOTE_BYTES_MAX = 4096
-FOLDERS = (".cache/huggingface/download", ".huggingface/download")
-
-
-def has_notes(directory: Path | str) -> bool:
-    """Whether a client has downloaded into a directory."""
-    return any(os.path.isdir(f"{directory}/{each}") for each in FOLDERS)  # noqa: PTH112 - it must not raise
-
-
-def is_client_folder(directory: str, path: str) -> bool:
-    """Whether a path in a directory holds notes and locks. A project may have a `.huggingface` of its own."""
-    if (below := f"/{path}").endswith("/.huggingface"):
-        return os.path.isdir(f"{directory}{below}/download")  # noqa: PTH112
-    return below.endswith("/.cache/huggingface")
 
 
 def note_folders(directory: Path) -> list[Path]:
     """The directories that hold a download's notes."""
-    return [Path(folder) for each in FOLDERS for folder, _, _ in os.walk(directory / each)]
+    return [Path(folder) for each in NOTE_FOLDERS for folder, _, _ in os.walk(directory / each)]
 
 
 def noted_files(directory: Path) -> Iterator[tuple[str, Path]]:
     """The ETag and path of each file of a download."""
     notes: dict[str, list[str]] = {}
-    for top in (f"{directory}/{each}/" for each in FOLDERS):
+    for top in (f"{directory}/{each}/" for each in NOTE_FOLDERS):
         for folder, _, names in os.walk(top):
             for note in (f"{folder.rstrip('/')}/{name}" for name in names if name.endswith(".metadata")):
                 notes.setdefault(note.removeprefix(top).removesuffix(".metadata"), []).append(note)
@@ -48,19 +37,12 @@ def noted_files(directory: Path) -> Iterator[tuple[str, Path]]:
 
 def is_local_download(directory: Path, path: str) -> bool:
     """Whether a client has written this file of a directory."""
-    return any(os.path.lexists(f"{directory}/{each}/{path}.metadata") for each in FOLDERS)
+    return any(os.path.lexists(f"{directory}/{each}/{path}.metadata") for each in NOTE_FOLDERS)
 
 
 def noted_etag(path: Path) -> str | None:
     """The ETag of the last download to a path."""
     return _newest_etag(notes_of(str(path)))
-
-
-def notes_of(path: str) -> Iterator[str]:
-    """The notes of an absolute path. Avoids pathlib, since this runs for each of many files."""
-    starts = (at for at, letter in enumerate(path) if letter == "/")
-    notes = (f"{path[:at]}/{each}{path[at:]}.metadata" for at in starts for each in FOLDERS)
-    return (note for note in notes if os.access(note, os.F_OK))
 
 
 def _newest_etag(notes: Iterable[str]) -> str | None:

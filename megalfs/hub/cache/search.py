@@ -18,11 +18,12 @@ from typing import Self
 
 from msgspec import Struct
 
+from megalfs.engine.disk.foreign import REPO_FOLDER, SHARED_MARKER, has_notes
 from megalfs.engine.disk.mounts import hangs
 from megalfs.engine.formats.ids import Oid
 from megalfs.errors import UsageError
 from megalfs.hub.cache.cache import SMALL_BYTES_MAX, HfCache, unlinked_in
-from megalfs.hub.cache.notes import has_notes, note_folders, noted_files
+from megalfs.hub.cache.notes import note_folders, noted_files
 from megalfs.hub.core.values import HfRepo, is_sha1
 
 log = logging.getLogger(__name__)
@@ -30,9 +31,7 @@ log = logging.getLogger(__name__)
 SEARCH_DEPTH_MAX = 4  # levels below a place; `ORG/NAME` is two
 SEARCH_ENTRIES_MAX = 10_000  # for one place
 DIRECTORY_ENTRIES_MAX = 1000  # a larger directory holds data, and would use up the search
-SHARED_MARKER = ".huggingface-shared-blobs"  # see huggingface_hub/utils/_shared_blobs.py
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
-REPO_FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
 
 
 class Places(Struct, frozen=True):
@@ -230,19 +229,6 @@ def _directories_among(entries: Iterable[os.DirEntry[str]], files: list[str]) ->
                     continue
             files.append(entry.path)
     return sorted(found)
-
-
-def is_folder(path: Path) -> bool:
-    """Whether a path leads to a directory that this user can reach."""
-    return os.path.isdir(path)  # noqa: PTH112 - `Path.is_dir` raises without permission
-
-
-def is_in_cache(path: Path) -> bool:
-    """Whether a file is a blob in a cache. Clients replace such files, and never write into them."""
-    folder = path.parent
-    if folder.name == "blobs":
-        return REPO_FOLDER.match(folder.parent.name) is not None
-    return folder.parent.name == "blobs" and (folder.parent / SHARED_MARKER).exists()
 
 
 def repo_of(folder: str) -> HfRepo | None:

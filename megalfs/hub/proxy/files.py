@@ -20,6 +20,7 @@ from msgspec import Struct, field
 
 from megalfs.engine.disk.claim import has_partial, remove_overtaken
 from megalfs.engine.disk.files import real_path
+from megalfs.engine.disk.foreign import is_in_cache
 from megalfs.engine.disk.mounts import hangs, outages
 from megalfs.engine.disk.nfs import WriteCheck
 from megalfs.engine.disk.stamp import Stamp
@@ -43,7 +44,6 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.hub.cache.found import is_foreign, is_users_blob
-from megalfs.hub.cache.search import is_in_cache
 from megalfs.hub.cache.unsynced import sync_marked
 from megalfs.hub.client import SMALL_BYTES_MAX, HubRefusalError
 from megalfs.hub.others import Others

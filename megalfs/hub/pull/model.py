@@ -20,7 +20,8 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from megalfs.engine.disk.claim import remove_overtaken
-from megalfs.engine.disk.files import exists, map_os_errors, real_path
+from megalfs.engine.disk.files import drop_link, exists, is_folder, map_os_errors, real_path
+from megalfs.engine.disk.foreign import is_in_cache
 from megalfs.engine.disk.key_log import key_log
 from megalfs.engine.disk.stamp import ChangedError, stamp_of
 from megalfs.engine.disk.target import TRIES_MAX, make_parent
@@ -42,12 +43,10 @@ from megalfs.engine.store.path_marks import (
     unmark_pulled,
 )
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
-from megalfs.hub.cache.cache import drop_link
 from megalfs.hub.cache.directory import NOTES, HfDirectory, holds_file
 from megalfs.hub.cache.found import is_users_blob
 from megalfs.hub.cache.lists import record_list, recorded_list
 from megalfs.hub.cache.notes import is_local_download
-from megalfs.hub.cache.search import is_folder, is_in_cache
 from megalfs.hub.cache.unsynced import marked_in, recover
 from megalfs.hub.core.values import CachedCommit, HfFile, is_commit, is_provisional, xet_only_error
 from megalfs.hub.others import ALONE, Others, found_models
@@ -58,8 +57,9 @@ from megalfs.hub.wanted import WantedFile, are_many
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
-    from megalfs.engine.protocol.tally import Tally
-    from megalfs.engine.pull.request import PullOptions
+    from megalfs.engine.protocol.tally import Snapshot, Tally
+    from megalfs.engine.pull.options import PullOptions
+    from megalfs.hub.core.excerpt import Share
     from megalfs.hub.core.values import Commit
     from megalfs.hub.pull.target import HfListing, HfTarget
 
@@ -73,21 +73,27 @@ class HfPull:
     """Resolves one `hf://` target, and places its files. Methods block."""
 
     def __init__(
-        self, node: PeerNode, options: PullOptions, target: HfTarget, directory: Path | None
+        self,
+        node: PeerNode,
+        options: PullOptions,
+        target: HfTarget,
+        directory: Path | None,
+        access: HfAccess,
+        share: Share,
     ) -> None:
         """
         Args:
             directory: the destination, or None for the cache.
         """
-        assert options.hf is not None
+        self._share = share
         self._typed, directory = directory, None if directory is None else real_path(directory)
         self._node = node
         self._options = options
-        self._found = found_models(node, options.hf.cache)
+        self._found = found_models(node, access.cache)
         self._others = Others(node, self._found, more=options.sources.peers)
-        self._may_go_back = options.force and not options.hf.spares_newer
+        self._may_go_back = options.force and not access.spares_newer
         access = replace(
-            options.hf, directory=directory, root=node.store.root.path, prefers_cache=self._may_go_back
+            access, directory=directory, root=node.store.root.path, prefers_cache=self._may_go_back
         )
         self._lookup = HfLookup.of(node, access, self._others)
         self._is_upstream = self._lookup.is_upstream
@@ -112,8 +118,8 @@ class HfPull:
         self._written = None if directory is None else HfDirectory(node.store, directory, selection)
         self.notes: list[str] = []
         self.stop = StopSignal()  # `begin` then writes no further file
-        self.bytes_total = 0
-        self.read = Jobs()  # the small files that `begin` has written so far
+        self._bytes_total = 0
+        self._read = Jobs()  # the small files that `begin` has written so far
 
     @property
     def _access(self) -> HfAccess:
@@ -125,6 +131,9 @@ class HfPull:
         Raises:
             MegalfsError: the Hub refuses or is unavailable, or there is no such file.
         """
+        if self._typed is not None:
+            with map_os_errors(f"cannot make the directory {str(self._typed)!r}"):
+                self._typed.mkdir(parents=True, exist_ok=True)
         try:
             listing = self._lookup.files(self._target)
         except TemporaryError as error:
@@ -158,9 +167,11 @@ class HfPull:
         if self._typed is not None:
             follow_move(self._node.store, self._typed, is_download=is_folder(self._typed / NOTES))
         made: list[Job] = []
-        if self._options.share:
+        if self._share:
             assert self._directory is not None
-            share = HfShare(self._node, self._options, self._target.repo, commit, self._directory)
+            share = HfShare(
+                self._node, self._options, self._target.repo, commit, self._directory, self._share
+            )
             made, files = share.split(files, self._lookup)
             self._made = made
             self.notes += share.notes
@@ -173,7 +184,7 @@ class HfPull:
         # Clients store no list for a single file.
         if self._directory is None and [file.path for file in files] not in ([], [self._target.pattern]):
             self._store_list(listing)
-        self.bytes_total = sum(file.size for file in files)
+        self._bytes_total = sum(file.size for file in files)
         # Only missing small files need the network now. For the others, threads would compete for the interpreter.
         missing = [file for file in files if file.oid is None and not self._is_cached(file)]
         jobs = each_in_daemon_thread(self._counted_job, missing, at_once=READ_AT_ONCE)
@@ -192,6 +203,10 @@ class HfPull:
             for job in (each for each in jobs + made if each.error is None):
                 job.typed = self._typed / job.path.relative_to(self._directory)
         return jobs + made
+
+    def snapshot(self) -> Snapshot | None:
+        """The progress of the small files that `begin` writes."""
+        return replace(self._read.snapshot(), bytes_total=self._bytes_total) if len(self._read) else None
 
     def _store_list(self, listing: HfListing) -> None:
         """Puts the list of files into the cache. It tells clients which files an interrupted pull left out."""
@@ -228,7 +243,7 @@ class HfPull:
                 )
 
     def _counted_job(self, file: HfFile) -> Job:
-        self.read.extend([job := self._job_or_fault(file)])
+        self._read.extend([job := self._job_or_fault(file)])
         return job
 
     def _record(self, jobs: list[Job]) -> None:

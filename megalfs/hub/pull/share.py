@@ -22,7 +22,8 @@ from megalfs.engine.pull.job import Job, small_job
 from megalfs.engine.pull.targets import Wanted
 from megalfs.engine.writing.removing import remove
 from megalfs.errors import MegalfsError, NotFoundError
-from megalfs.hub.core.excerpt import Excerpt
+from megalfs.hub.cache.owner import HUB_CLIENTS
+from megalfs.hub.core.excerpt import Excerpt, Share
 from megalfs.hub.core.model_files import folder_of, named, other_parts
 from megalfs.hub.pull.excerpt import ExcerptPull
 from megalfs.hub.pull.weights import HfWeights, Shard
@@ -30,7 +31,7 @@ from megalfs.hub.pull.weights import HfWeights, Shard
 if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.node.node import PeerNode
-    from megalfs.engine.pull.request import PullOptions
+    from megalfs.engine.pull.options import PullOptions
     from megalfs.hub.core.values import Commit, HfFile, HfRepo
     from megalfs.hub.pull.lookup import HfLookup
 
@@ -41,8 +42,15 @@ class HfShare:
     """Pulls part of one commit into one directory. Methods block."""
 
     def __init__(
-        self, node: PeerNode, options: PullOptions, repo: HfRepo, commit: Commit, directory: Path
+        self,
+        node: PeerNode,
+        options: PullOptions,
+        repo: HfRepo,
+        commit: Commit,
+        directory: Path,
+        share: Share,
     ) -> None:
+        self._share = share
         self._node = node
         self._options = options
         self._repo = repo
@@ -65,9 +73,7 @@ class HfShare:
             raise
 
     def _split(self, files: Sequence[HfFile], weights: HfWeights) -> tuple[list[Job], list[HfFile]]:
-        is_chosen = self._options.share.chooser(
-            tensor for shard in weights.shards for tensor in shard.layout.tensors
-        )
+        is_chosen = self._share.chooser(tensor for shard in weights.shards for tensor in shard.layout.tensors)
         jobs, chosen = [], dict[str, list[Tensor]]()
         for shard in weights.shards:
             if tensors := [tensor for tensor in shard.layout.tensors if is_chosen(tensor.name)]:
@@ -123,7 +129,7 @@ class HfShare:
                     safetensors.LENGTH_BYTES + min(length, safetensors.LOADED_HEADER_BYTES_MAX)
                 )
             if SOURCE_KEY in safetensors.read_metadata(header):
-                remove(store, path, is_forced=True)
+                remove(store, path, HUB_CLIENTS, is_forced=True)
 
     def _index_job(self, index: HfFile, chosen: dict[str, list[Tensor]]) -> Job:
         size = sum(tensor.length for tensors in chosen.values() for tensor in tensors)

@@ -22,6 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.engine.net import reach
+from megalfs.engine.protocol.link import HF_SCHEME
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, PolicyError, TemporaryError, UsageError
 from megalfs.hub.cache.cache import HfCache, is_offline, local_files
 from megalfs.hub.cache.lists import recorded_list
@@ -31,7 +32,6 @@ from megalfs.hub.login import hf_token
 
 log = logging.getLogger(__name__)
 
-HF_SCHEME = "hf://"
 _ESCAPED = re.compile(r"\[([*?\[])\]")
 _REF = re.compile(r"(refs/(?:pr|convert|heads|tags)/[^/]+)(?:/(.*))?\Z")
 

@@ -19,7 +19,7 @@ from megalfs.hub.wanted import WantedFile
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
-    from megalfs.engine.pull.request import PullOptions
+    from megalfs.engine.pull.options import PullOptions
     from megalfs.hub.core.values import Commit, HfFile, HfRepo
     from megalfs.hub.pull.lookup import HfLookup
 

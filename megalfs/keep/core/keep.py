@@ -17,7 +17,7 @@ from typing import Literal, TypeAlias, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.engine.protocol.link import Kind
+from megalfs.engine.protocol.link import HF_SCHEME, Kind
 from megalfs.engine.protocol.names import SignedName, parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.errors import UsageError
@@ -25,7 +25,6 @@ from megalfs.hub.core.values import HfRepo
 
 VERSIONS = ".versions"  # holds the versions; it is in the directory of models, beside the links to them
 ID_DIGITS = 12
-HUB_SCHEME = "hf://"
 HUB_NAMES = "hf/"  # the prefix of names that come from the Hugging Face Hub instead of a publisher
 
 Location: TypeAlias = tuple[str, str]
@@ -42,8 +41,8 @@ def parse_kept_name(text: str) -> str:
     Raises:
         UsageError: the name is invalid, or one of its components begins with a dot.
     """
-    if text.startswith(HUB_SCHEME):
-        text = text.removeprefix(HUB_SCHEME)
+    if text.startswith(HF_SCHEME):
+        text = text.removeprefix(HF_SCHEME)
         name, at, revision = text.partition("@")
         repo, pattern = HfRepo.leading(name)
         text = HUB_NAMES + (f"{repo.path}@main/{pattern}{at}{revision}" if pattern else text)
@@ -55,7 +54,7 @@ def parse_kept_name(text: str) -> str:
 
 def typed_name(name: str) -> str:
     """A kept name as users type it: `hf://org/model` for `hf/org/model`."""
-    return HUB_SCHEME + name.removeprefix(HUB_NAMES) if name.startswith(HUB_NAMES) else name
+    return HF_SCHEME + name.removeprefix(HUB_NAMES) if name.startswith(HUB_NAMES) else name
 
 
 def without_channel(name: str) -> str:

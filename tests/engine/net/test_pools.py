@@ -14,16 +14,17 @@ from nodes import get, keeper, place, publish, running, states, until, url
 from stand_in_hub import StandInHub, example
 
 from megalfs.config import Settings
-from megalfs.engine.api import open_weights, run_pull
+from megalfs.engine.api import run_pull
 from megalfs.engine.net import threads
 from megalfs.engine.protocol.sources import Sources
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.git.lfs.service import LfsService
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.client import Hub
 from megalfs.hub.proxy.gateway import HubGateway
+from megalfs.hub.pull.opening import open_weights
 from megalfs.hub.pull.target import HfAccess, HfTarget
 
 NAMES = ("a", "b", "c", "d")
@@ -80,7 +81,8 @@ async def hub_weights(path: Path) -> None:
         access = HfAccess(hub=Hub(hub.url, "", {}), cache=HfCache(path / "cache"))
         weights = await open_weights(
             HfTarget.parse("hf://acme/minilm"),
-            PullOptions(hf=access),
+            access,
+            PullOptions(),
             store=here,
             settings=Settings(discover=False),
         )

@@ -24,7 +24,7 @@ from megalfs.engine.pull.command import PULLS_AT_ONCE, PullSet
 from megalfs.engine.pull.core import plan
 from megalfs.engine.pull.core.ranking import PeerAnswer
 from megalfs.engine.pull.from_disk import FromDisk
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.record_log import RecordLog
 from megalfs.errors import TemporaryError

@@ -17,7 +17,8 @@ from megalfs.engine.publish.publishing import publish_link
 from megalfs.engine.pull.blob.blob import Pull
 from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.name_lookup import Names
-from megalfs.engine.pull.request import PullOptions, PullRequest
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.pull.request import PullRequest
 from megalfs.engine.store.access import FOUND, GATED
 from megalfs.engine.swarm.questions import Held, HeldManifest, WantedBlob
 from megalfs.hub.cache.found import FoundModels

@@ -14,7 +14,7 @@ from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.publish.publishing import publish_path
 from megalfs.engine.pull import from_disk
 from megalfs.engine.pull.command import PullSet
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.small import local_group
 from megalfs.engine.writing import link_file
 

@@ -21,8 +21,9 @@ from megalfs.config import Settings
 from megalfs.engine.api import run_pull
 from megalfs.engine.pull import command, lock
 from megalfs.engine.pull.lock import SILENCE_S_MAX, PullLock
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.root import Root
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 NAME, WEIGHTS = "acme/minilm", Random(7).randbytes(2 << 20)
@@ -124,7 +125,7 @@ async def pull(home, hub, root, *, include=(), on_wait=lambda: None, **options):
     with make_store(cwd) as store:
         return await run_pull(
             [f"hf://{NAME}"],
-            PullOptions(hf=access, **options),
+            PullOptions(schemes=[HfScheme(access)], **options),
             store=store,
             settings=Settings(discover=False, share=False, hub_upstream=hub.url),
             cwd=cwd,

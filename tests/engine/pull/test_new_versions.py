@@ -14,7 +14,7 @@ from megalfs.config import Settings
 from megalfs.engine.api import run_pull
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.pull import from_disk
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.link_file import link_file

@@ -17,10 +17,11 @@ from megalfs.engine.disk.target import TRIES_MAX, among_other_pulls, in_the_way
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.pull.job import small_job
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.writing.write_group import NewFile, record_group, write_group
 from megalfs.errors import PolicyError
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 NEW = b"the new version"
@@ -115,7 +116,7 @@ def test_a_large_file_may_arrive_during_the_check(tmp_path, monkeypatch, check):
         access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
         await run_pull(
             ["hf://acme/one"],
-            PullOptions(hf=access, dest=place),
+            PullOptions(schemes=[HfScheme(access)], dest=place),
             store=store,
             settings=Settings(discover=False, share=False),
             cwd=tmp_path,

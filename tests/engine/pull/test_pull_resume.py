@@ -35,7 +35,8 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.protocol.tally import Snapshot
 from megalfs.engine.pull.core import plan
-from megalfs.engine.pull.request import PullOptions, PullSummary
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.pull.request import PullSummary
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 

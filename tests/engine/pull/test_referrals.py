@@ -19,7 +19,7 @@ from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.publish.publishing import publish_link
 from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.name_lookup import Names
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.small import bulk, leechers, small
 from megalfs.engine.swarm.questions import Referrals, WantedReferrals
 from megalfs.errors import NotFoundError

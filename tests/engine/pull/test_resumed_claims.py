@@ -18,7 +18,7 @@ from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.pull.blob.attempt import PartialSink
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.partial import Partial

@@ -24,7 +24,7 @@ from megalfs.engine.node.tracker_check import tracker_warnings
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.publish.publishing import publish_link
 from megalfs.engine.pull.name_lookup import Names, newest
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.small.bulk import BulkPull
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root

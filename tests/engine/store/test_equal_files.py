@@ -22,6 +22,7 @@ from megalfs.engine.store import batches, index
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.record_log import BlobRecord, RecordLog
 from megalfs.engine.writing.removing import remove
+from megalfs.hub.cache.owner import HUB_CLIENTS
 
 COUNT = 120
 ROWS_MAX = 12 * COUNT  # a walk through all files for each file needs 60 times COUNT
@@ -108,7 +109,7 @@ def test_the_files_of_a_deleted_directory_are_passed_once(
         assert store.holds(OID)
         assert store.read_bytes(OID, bytes_max=4) == b"cat\n"
     assert len(rows) < ROWS_MAX
-    remove(store, tmp_path / "b")
+    remove(store, tmp_path / "b", HUB_CLIENTS)
     assert not store.holds(OID)
 
 

@@ -21,6 +21,7 @@ from megalfs.engine.writing.partial import Partial
 from megalfs.engine.writing.removing import remove
 from megalfs.engine.writing.tree_directory import TreeDirectory
 from megalfs.errors import BusyError, NotFoundError, PolicyError, UsageError
+from megalfs.hub.cache.owner import HUB_CLIENTS
 
 
 def make_model(directory: Path, *, seed: int = 1) -> Path:
@@ -58,21 +59,21 @@ def test_what_was_published_can_be_removed(tmp_path: Path) -> None:
         oid = published(store, single, random_bytes(MIB)).oid
         tree = publish_tree(store, model).tree
         (model / "notes.txt").write_text("mine")
-        dry = remove(store, model, is_dry=True)
+        dry = remove(store, model, HUB_CLIENTS, is_dry=True)
         assert len(dry.places) == 3
         assert dry.freed_bytes >= 300_000
         assert len(holdings(store)) == 2
 
-        report = remove(store, model)
+        report = remove(store, model, HUB_CLIENTS)
         assert report.freed_bytes >= dry.freed_bytes
         assert [path.name for path in model.iterdir()] == ["notes.txt"], "only published files are removed"
         assert store.find(tree.oid) is None
-        remove(store, oid)
+        remove(store, oid, HUB_CLIENTS)
         assert not single.exists()
         assert store.blobs() == []
         assert list(store.root.manifests.iterdir()) == []
         with pytest.raises(NotFoundError):
-            remove(store, single)
+            remove(store, single, HUB_CLIENTS)
 
 
 def test_work_and_copies_are_not_removed_unasked(tmp_path: Path) -> None:
@@ -81,18 +82,18 @@ def test_work_and_copies_are_not_removed_unasked(tmp_path: Path) -> None:
         publish_tree(store, model)
         (model / "parts" / "two.bin").write_bytes(b"a week of work")
         with pytest.raises(PolicyError, match=r"two\.bin' changed since"):
-            remove(store, model)
+            remove(store, model, HUB_CLIENTS)
         assert (model / "config.json").exists()
-        assert remove(store, model, is_forced=True).places
+        assert remove(store, model, HUB_CLIENTS, is_forced=True).places
         assert not model.exists()
 
         copies = [tmp_path / "a", tmp_path / "b"]
         (oid,) = {published(store, path, b"twice").oid for path in copies}
         with pytest.raises(UsageError, match="is stored at 2 paths"):
-            remove(store, oid)
-        remove(store, copies[0])
+            remove(store, oid, HUB_CLIENTS)
+        remove(store, copies[0], HUB_CLIENTS)
         assert store.holds(oid)
-        remove(store, oid)
+        remove(store, oid, HUB_CLIENTS)
         assert not copies[1].exists()
 
 
@@ -104,10 +105,12 @@ def test_the_parent_of_a_published_path_is_not_removed(tmp_path: Path) -> None:
         publish_tree(store, model)
         for above in (tmp_path, home, home / "models"):
             with pytest.raises(UsageError, match="itself was not published"):
-                remove(store, above, is_forced=True)
+                remove(store, above, HUB_CLIENTS, is_forced=True)
         assert single.exists()
-        assert remove(store, model / "parts").places, "a subdirectory of a published tree can be removed"
-        remove(store, model)
+        assert remove(store, model / "parts", HUB_CLIENTS).places, (
+            "a subdirectory of a published tree can be removed"
+        )
+        remove(store, model, HUB_CLIENTS)
         assert not model.exists()
 
 
@@ -119,7 +122,7 @@ def test_removing_a_symlink_into_a_cache_keeps_its_target(tmp_path: Path) -> Non
     (snapshot / "model.bin").symlink_to("../blobs/6d52aa")
     with make_store(tmp_path) as store:
         oid = publish_tree(store, snapshot).files[0].oid
-        remove(store, snapshot)
+        remove(store, snapshot, HUB_CLIENTS)
         assert not snapshot.exists()
         assert (blobs / "6d52aa").exists()
         assert not store.holds(oid), "the target is no longer served"
@@ -145,10 +148,10 @@ def test_a_pull_that_did_not_end_is_listed_and_removed(tmp_path: Path) -> None:
         assert (found.target, found.size, found.is_running) == (target, 4 * MIB, True)
         assert 0 < found.bytes_held < 4 * MIB
         with pytest.raises(BusyError, match="is being pulled"):
-            remove(store, target)
+            remove(store, target, HUB_CLIENTS)
         partial.close()
         assert not half_done(store.root)[0].is_running
-        assert remove(store, target).partials == [found.part]
+        assert remove(store, target, HUB_CLIENTS).partials == [found.part]
         assert list(target.parent.iterdir()) == []
 
 
@@ -234,7 +237,7 @@ def test_gc_forgets_an_earlier_version_that_has_lost_files(tmp_path: Path, chang
         elif change == "deleted":
             (model / "config.json").unlink()
         else:
-            remove(store, model / "config.json")
+            remove(store, model / "config.json", HUB_CLIENTS)
             os.utime(store.root.blob_path(old), (1, 1))
             store.verify(old)
         new = publish_path(store, model).oid
@@ -250,7 +253,7 @@ def test_gc_keeps_a_version_that_is_of_use(tmp_path: Path, why: str) -> None:
     with make_store(tmp_path) as store:
         old = publish_path(store, model).oid
         if why == "pull begins":  # it has the list, and no directory yet
-            remove(store, model / "config.json")
+            remove(store, model / "config.json", HUB_CLIENTS)
         else:
             (model / ("added" if why == "whole" else "config.json")).write_bytes(b"new")
         new = publish_path(store, model).oid

@@ -31,6 +31,7 @@ from megalfs.engine.writing.gc import collect
 from megalfs.engine.writing.partial import Partial
 from megalfs.engine.writing.removing import remove
 from megalfs.errors import NotFoundError, SpaceError
+from megalfs.hub.cache.owner import HUB_CLIENTS
 
 
 def make_files(directory: Path, count: int, size: int = 100) -> dict[Path, Oid]:
@@ -207,7 +208,7 @@ def test_every_change_survives_a_rebuild(tmp_path: Path) -> None:
             lambda: [store.forget(oid) for oid in oids[:3]],
             lambda: (paths[6].rename(paths[7]), publish_path(store, directory)),
             lambda: collect(store),
-            lambda: remove(store, directory),
+            lambda: remove(store, directory, HUB_CLIENTS),
         ):
             before = store.blobs()
             change()
@@ -246,7 +247,7 @@ def test_a_removed_link_takes_its_republished_target_out_of_the_records(tmp_path
     with make_store(tmp_path) as store:
         publish_path(store, tmp_path / "data")
         published(store, target, b"newer")
-        remove(store, tmp_path / "data", is_forced=True)
+        remove(store, tmp_path / "data", HUB_CLIENTS, is_forced=True)
         assert_rebuilt_alike(store)
 
 

@@ -13,12 +13,14 @@ from stand_in_hub import StandInHub
 from megalfs.config import Settings
 from megalfs.engine.api import run_pull
 from megalfs.engine.publish.publishing import publish_path
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.targets import find_blob, to_remove
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.removing import remove
 from megalfs.errors import NotFoundError, PolicyError
+from megalfs.hub.cache.owner import HUB_CLIENTS
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 WEIGHTS, NAME = Random(4).randbytes(100_000), "unet/model.safetensors"
@@ -40,7 +42,7 @@ def pull(tmp_path, store):
         access = HfAccess.of({"HF_HOME": str(tmp_path), "HF_ENDPOINT": hub.url}, None, proxies={})
         work = run_pull(
             ["hf://acme/minilm"],
-            PullOptions(hf=access),
+            PullOptions(schemes=[HfScheme(access)]),
             store=store,
             settings=Settings(discover=False, share=False, hub_upstream=hub.url),
             cwd=tmp_path,
@@ -65,9 +67,9 @@ def test_a_link_and_its_blob_go_together(tmp_path, store, pull, name, by, linked
     snapshot = pull(FILES)
     link, blob, oid = snapshot / name, (snapshot / name).resolve(), oid_of(FILES[name])
     what = to_remove(store, str({"link": link, "blob": blob, "oid": oid}[by]))
-    planned = remove(store, what, is_dry=True)
+    planned = remove(store, what, HUB_CLIENTS, is_dry=True)
     assert link.exists()
-    report = remove(store, what)
+    report = remove(store, what, HUB_CLIENTS)
     assert (link.is_symlink(), blob.exists(), store.find(oid)) == (False, False, None)
     assert (report.places, len(report.places)) == (planned.places, 2)
     assert report.freed_bytes >= len(FILES[name])
@@ -79,16 +81,16 @@ def test_a_blob_is_served_until_its_last_link_goes(store, pull):
     old, new = pull(FILES), pull({"a.safetensors": WEIGHTS, "b.safetensors": WEIGHTS})
     blob = (old / NAME).resolve()
     for link in (new / "a.safetensors", old / NAME):
-        report = remove(store, link)
+        report = remove(store, link, HUB_CLIENTS)
         assert (report.places, report.forgotten, link.is_symlink()) == ([link], [], False)
         assert store.holds(oid_of(WEIGHTS))
-    remove(store, new / "b.safetensors")
+    remove(store, new / "b.safetensors", HUB_CLIENTS)
     assert (blob.exists(), new.is_dir()) == (False, True)
 
 
 def test_a_blob_takes_the_links_of_all_commits_along(store, pull):
     links = [pull(FILES) / NAME, pull({"a.safetensors": WEIGHTS}) / "a.safetensors"]
-    remove(store, oid_of(WEIGHTS))
+    remove(store, oid_of(WEIGHTS), HUB_CLIENTS)
     assert [link.is_symlink() for link in links] == [False, False]
 
 
@@ -96,15 +98,15 @@ def test_an_edited_blob_goes_only_by_force(store, pull):
     link = pull(FILES) / NAME
     (blob := link.resolve()).write_bytes(b"edited")
     with pytest.raises(PolicyError, match="changed since"):
-        remove(store, link)
-    remove(store, link, is_forced=True)
+        remove(store, link, HUB_CLIENTS)
+    remove(store, link, HUB_CLIENTS, is_forced=True)
     assert not blob.exists()
 
 
 def test_a_link_from_outside_leaves_the_cache_as_it_is(tmp_path, store, pull):
     (tmp_path / "mine").symlink_to(pull(FILES) / NAME)
     before = state_of(tmp_path / "hub")
-    remove(store, tmp_path / "mine")
+    remove(store, tmp_path / "mine", HUB_CLIENTS)
     assert state_of(tmp_path / "hub") == before
 
 
@@ -118,14 +120,14 @@ def test_a_model_that_was_published_from_the_cache_stays(tmp_path, store, layout
     before = state_of(tmp_path / "hub")
     for what in (publish_path(store, snapshot / name).oid, snapshot / name):
         with pytest.raises(PolicyError, match="here before megalfs") as refused:
-            remove(store, what, is_forced=True)
+            remove(store, what, HUB_CLIENTS, is_forced=True)
         assert "hf cache rm" in refused.value.hint
     assert state_of(tmp_path / "hub") == before
 
 
 def test_a_published_directory_that_contains_a_cache_is_removed(tmp_path, store, pull):
     shutil.copytree(pull(FILES).parents[2], tmp_path / "copy", symlinks=True)
-    remove(store, publish_path(store, tmp_path / "copy").oid)
+    remove(store, publish_path(store, tmp_path / "copy").oid, HUB_CLIENTS)
     assert not (tmp_path / "copy").exists()
 
 
@@ -134,7 +136,7 @@ def test_a_published_directory_that_contains_a_cache_is_removed(tmp_path, store,
 def test_a_similar_name_is_no_cache(tmp_path, store, name, by):
     (path := tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(WEIGHTS)
-    remove(store, getattr(publish_path(store, path), by))
+    remove(store, getattr(publish_path(store, path), by), HUB_CLIENTS)
     assert not path.exists()
 
 

@@ -23,7 +23,7 @@ from megalfs.engine.api import run_pull
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.publish.ingest import publish_bytes
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.gc import collect
@@ -35,6 +35,7 @@ from megalfs.hub.cache.search import Places, models_in
 from megalfs.hub.client import Hub
 from megalfs.hub.core.values import MASK, CachedCommit, HfFile, HfRepo, best_of
 from megalfs.hub.proxy import gateway
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 WEIGHTS = Random(5).randbytes(700_000)
@@ -157,7 +158,9 @@ def test_a_public_model_is_public_although_a_neighbour_only_found_it(
         async with hub_node(home, upstream.url, cluster_secret=secret, peers=peers) as bob:
             await run_pull(
                 ["hf://acme/minilm"],
-                PullOptions(hf=HfAccess.of({"HF_HOME": str(home)}, upstream.url, proxies={})),
+                PullOptions(
+                    schemes=[HfScheme(HfAccess.of({"HF_HOME": str(home)}, upstream.url, proxies={}))]
+                ),
                 store=bob.store,
                 settings=replace(bob.settings, share=False),
                 cwd=home,
@@ -445,7 +448,11 @@ def test_a_part_of_a_model_does_not_hide_the_rest(
         with Store(Root.open(tmp_path / "bob/root", create=True)) as store:
             done = await run_pull(
                 ["hf://acme/minilm"],
-                PullOptions(hf=HfAccess.of({"HF_HOME": str(tmp_path / "bob")}, upstream.url, proxies={})),
+                PullOptions(
+                    schemes=[
+                        HfScheme(HfAccess.of({"HF_HOME": str(tmp_path / "bob")}, upstream.url, proxies={}))
+                    ]
+                ),
                 store=store,
                 settings=Settings(discover=False, share=False, hub_upstream=upstream.url, **more),
                 cwd=tmp_path,

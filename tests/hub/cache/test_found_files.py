@@ -18,8 +18,8 @@ from megalfs.config import Settings
 from megalfs.engine.api import run_pull
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.pull import from_disk
-from megalfs.engine.pull.request import PullOptions, PullSummary
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.pull.request import PullSummary
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.path_marks import is_found
 from megalfs.engine.store.root import Root
@@ -27,10 +27,13 @@ from megalfs.engine.swarm.announcer import Announcer
 from megalfs.engine.writing.removing import remove
 from megalfs.errors import NotAuthorisedError, NotFoundError, PartialError, PolicyError, TemporaryError
 from megalfs.hub import others
+from megalfs.hub.cache import found as hub_found
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.cache.found import take_up_found
+from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.cache.search import Places, models_in
 from megalfs.hub.proxy.kept_copy import KeptCopy
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 WEIGHTS, CONFIG = Random(7).randbytes(100_000), b'{"layers": 4}'
@@ -66,7 +69,7 @@ def pull(
     async def work(store: Store) -> PullSummary:
         return await run_pull(
             [target],
-            PullOptions(hf=HfAccess.of(environ, None, proxies={}), **options),
+            PullOptions(schemes=[HfScheme(HfAccess.of(environ, None, proxies={}))], **options),
             store=store,
             settings=Settings(discover=False, share=False, hub_upstream=hub.url if is_upstream else None),
             cwd=home,
@@ -164,12 +167,12 @@ def test_a_file_that_is_replaced_while_it_is_hashed_is_hashed_again(
     tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def replaced_meanwhile(_store: Store, path: Path, *_: object, **__: object) -> bool:
-        monkeypatch.setattr(from_disk, "take_up_found", take_up_found)
+        monkeypatch.setattr(hub_found, "take_up_found", take_up_found)
         (tmp_path / "new").write_bytes(WEIGHTS)
         (tmp_path / "new").replace(path)
         return False
 
-    monkeypatch.setattr(from_disk, "take_up_found", replaced_meanwhile)
+    monkeypatch.setattr(hub_found, "take_up_found", replaced_meanwhile)
     assert pull(tmp_path, hub).tally.bytes_fetched == 0
 
 
@@ -188,7 +191,7 @@ def test_a_found_file_stays_the_users_with_another_inode_or_place(
     with Store(Root.open(tmp_path / "root", create=False)) as store:
         assert store.recheck(oid_of(WEIGHTS))
         with pytest.raises(PolicyError, match="before megalfs"):
-            remove(store, oid_of(WEIGHTS), is_forced=True)
+            remove(store, oid_of(WEIGHTS), HUB_CLIENTS, is_forced=True)
     assert blob.read_bytes() == WEIGHTS
 
 
@@ -247,7 +250,7 @@ def test_a_found_file_stays_the_users_when_its_record_follows_a_symlink(
     with Store(Root.open(tmp_path / "root", create=False)) as store:
         assert store.recheck(oid)
         with pytest.raises(PolicyError, match="before megalfs"):
-            remove(store, oid)
+            remove(store, oid, HUB_CLIENTS)
     moved.write_bytes(b"edited")
     with pytest.raises(PartialError, match="did not write it"):
         pull(tmp_path, hub)
@@ -259,14 +262,14 @@ def test_rm_refuses_a_small_found_file(tmp_path: Path, hub: StandInHub, snapshot
     with Store(Root.open(tmp_path / "root", create=False)) as store:
         for what in (oid_of(CONFIG), snapshot / "config.json"):
             with pytest.raises(PolicyError, match="before megalfs"):
-                remove(store, what, is_forced=True)
+                remove(store, what, HUB_CLIENTS, is_forced=True)
 
 
 def test_rm_names_the_command_for_a_file_that_was_never_hashed(tmp_path: Path, snapshot: Path) -> None:
     with Store(Root.open(tmp_path / "root", create=True)) as store:
         for what in (snapshot, snapshot / "model.safetensors"):
             with pytest.raises(PolicyError) as caught:
-                remove(store, what, is_forced=True)
+                remove(store, what, HUB_CLIENTS, is_forced=True)
             assert caught.value.hint == "hf cache rm model/acme/minilm removes it"
 
 
@@ -280,7 +283,7 @@ def test_a_local_dir_survives_rm_and_a_new_version(tmp_path: Path, hub: StandInH
     before = state_of(place)
     pull(tmp_path, hub, dest=place)
     with Store(Root.open(tmp_path / "root", create=False)) as store, pytest.raises(PolicyError):
-        remove(store, place / "model.safetensors")
+        remove(store, place / "model.safetensors", HUB_CLIENTS)
     hub.add("acme/minilm", {name: content[::-1] for name, content in FILES.items()})
     with pytest.raises(PolicyError):
         pull(tmp_path, hub, dest=place)
@@ -300,13 +303,13 @@ def test_a_directory_without_a_clients_notes_stays_the_users(
             pull(tmp_path, hub, dest=place)
         for name, content in FILES.items():
             if was_pulled:
-                remove(store, place / name)
+                remove(store, place / name, HUB_CLIENTS)
             (place / name).write_bytes(content)
         before = state_of(place)
         pull(tmp_path, hub, dest=place)
         for name in FILES:
             with pytest.raises(PolicyError, match="before megalfs"):
-                remove(store, place / name)
+                remove(store, place / name, HUB_CLIENTS)
     assert state_of(place) == before
 
 
@@ -351,7 +354,7 @@ def test_a_file_that_another_pull_has_not_recorded_yet_is_not_found(
     assert (place / "config.json").exists()
     pull(tmp_path, hub, dest=place)
     with Store(Root.open(tmp_path / "root", create=False)) as store:
-        assert all(remove(store, place / name).places for name in FILES)
+        assert all(remove(store, place / name, HUB_CLIENTS).places for name in FILES)
 
 
 @pytest.mark.usefixtures("snapshot")

@@ -16,13 +16,15 @@ from stand_in_hub import READER, StandInHub
 from megalfs.config import LinkMode, Settings
 from megalfs.engine.api import run_pull
 from megalfs.engine.publish.publishing import link_of, publish_path
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.removing import remove
 from megalfs.errors import PolicyError
 from megalfs.hub.cache.found import take_up_found
+from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.proxy import gateway
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 WEIGHTS = Random(9).randbytes(100_000)
@@ -47,7 +49,7 @@ def pull(store: Store, target: str, dest: Path, *, link: LinkMode = "auto", forc
     async def work() -> None:
         await run_pull(
             [target],
-            PullOptions(hf=access, dest=dest, force=force),
+            PullOptions(schemes=[HfScheme(access)], dest=dest, force=force),
             store=store,
             settings=Settings(discover=False, share=False, hub_upstream=None, link=link),
             cwd=home,
@@ -119,7 +121,7 @@ def test_a_pull_by_link_does_not_take_over_a_clients_file(
     (tmp_path / "source").write_bytes(FILES[name])
     pull(store, published(store, tmp_path / "source"), theirs)
     with pytest.raises(PolicyError, match="before megalfs"):
-        remove(store, theirs)
+        remove(store, theirs, HUB_CLIENTS)
 
 
 @pytest.mark.parametrize("is_downloaded_later", [False, True])
@@ -149,7 +151,7 @@ def test_a_pull_by_link_takes_over_a_plain_copy(store: Store, tmp_path: Path) ->
     for name in ("source", "copy"):
         (tmp_path / name).write_bytes(WEIGHTS)
     pull(store, published(store, tmp_path / "source"), tmp_path / "copy")
-    assert remove(store, tmp_path / "copy").places
+    assert remove(store, tmp_path / "copy", HUB_CLIENTS).places
 
 
 @pytest.mark.parametrize("case", ["own user", "another user", "gated"])

@@ -25,7 +25,7 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net import reach
 from megalfs.engine.net.web.http import Reply
 from megalfs.engine.publish.publishing import publish_path
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError
@@ -36,6 +36,7 @@ from megalfs.hub.core.excerpt import Numbers, Share
 from megalfs.hub.core.values import HfFile, HfRepo
 from megalfs.hub.proxy import gateway
 from megalfs.hub.pull.model import HfPull
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(100_000)
@@ -75,12 +76,12 @@ def place_of(node):
     return HostPort("127.0.0.1", node.port)
 
 
-async def pull(home, hub, name=NAME, *, token="", endpoint="", settings=None, **options):
+async def pull(home, hub, name=NAME, *, token="", endpoint="", settings=None, share=Share(), **options):  # noqa: B008 - frozen
     environ = {"HF_HOME": str(home), "HF_TOKEN": token, "HF_ENDPOINT": endpoint}
     with Store(Root.open(home / "root", create=True)) as store:
         return await run_pull(
             [f"hf://{name}"],
-            PullOptions(hf=HfAccess.of(environ, hub.url, proxies={}), **options),
+            PullOptions(schemes=[HfScheme(HfAccess.of(environ, hub.url, proxies={}), share)], **options),
             store=store,
             settings=Settings(discover=False, share=False, hub_upstream=hub.url, **settings or {}),
             cwd=home,
@@ -565,7 +566,7 @@ def test_a_lingering_pull_leaves_the_nodes_gated_readers(tmp_path, hub):
                 await run_pull(
                     ["hf://acme/other"],
                     PullOptions(
-                        hf=HfAccess.of({"HF_HOME": str(tmp_path)}, hub.url, proxies={}),
+                        schemes=[HfScheme(HfAccess.of({"HF_HOME": str(tmp_path)}, hub.url, proxies={}))],
                         linger_s=0.1,
                         listen=HostPort("127.0.0.1", 0),
                     ),

@@ -24,7 +24,7 @@ from megalfs.engine.node.node import PeerNode
 from megalfs.engine.protocol.bulk import encode_size
 from megalfs.engine.pull import command
 from megalfs.engine.pull.blob.offers import node_url
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.small import bulk, in_memory, small
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.repo_db import RepoDb
@@ -36,6 +36,7 @@ from megalfs.hub.cache import found as hf_found
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.client import Hub
 from megalfs.hub.proxy import gateway
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 from megalfs.keep import kept_models
 from megalfs.keep.keeper import Keeper
@@ -101,7 +102,7 @@ async def by_pull(directory, hub, _images, *, dest=None, **settings):
     directory.mkdir(exist_ok=True)
     with Store(Root.open(directory / "root", create=True)) as store:
         chosen = Settings(discover=False, hub_upstream=hub.url, **settings)
-        options = PullOptions(hf=access, dest=dest, listen=HostPort("127.0.0.1", 0))
+        options = PullOptions(schemes=[HfScheme(access)], dest=dest, listen=HostPort("127.0.0.1", 0))
         return await run_pull(
             [f"hf://{NAME}"],
             options,

@@ -26,11 +26,12 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.web.http import HttpClient, NoConnectionError, Reply
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.pull.blob.stream import PlainPull
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.hub.proxy import gateway
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 FILES = {"config.json": b"{}", "tiny.bin": b"large to the Hub", "model.bin": Random(1).randbytes(100_000)}
@@ -123,7 +124,7 @@ async def pull(home: Path, hub: StandInHub, pattern: str = "*", **more: Any) -> 
     with Store(Root.open(home / "root", create=True)) as store:
         done = await run_pull(
             [f"hf://acme/minilm/{pattern}"],
-            PullOptions(hf=access, sources=settings.sources),
+            PullOptions(schemes=[HfScheme(access)], sources=settings.sources),
             store=store,
             settings=settings,
             cwd=home,

@@ -15,13 +15,13 @@ import safetensors.numpy
 from hub_nodes import block_cache, fill_cache, get, hub_node, oid_of
 from stand_in_hub import READER, StandInHub
 
-from megalfs.engine.api import open_weights
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.limiter import RateLimiter
 from megalfs.engine.node import answers
 from megalfs.engine.pull.blob import ranges
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.hub.proxy import range_reads
+from megalfs.hub.pull.opening import open_weights
 from megalfs.hub.pull.target import HfAccess, HfTarget
 
 DATA = Random(6).randbytes(SIZE := 12 << 20)
@@ -103,12 +103,14 @@ def test_without_the_hub_a_part_comes_from_a_strangers_proven_file(tmp_path, hub
 def test_without_the_hub_tensors_wait_for_a_neighbour_that_is_hashing(tmp_path, hub):
     hub.add("acme/data", {"model.safetensors": safetensors.numpy.save({"w": np.frombuffer(DATA, np.uint8)})})
     hub.is_down = True
-    options = PullOptions(hf=HfAccess.of({"HF_HOME": str(tmp_path / "bob")}, hub.url, proxies={}))
+    user = HfAccess.of({"HF_HOME": str(tmp_path / "bob")}, hub.url, proxies={})
 
     async def run():
         async with beside_neighbour(tmp_path, hub) as node:
             target = HfTarget.parse("hf://acme/data")
-            [shard] = (await open_weights(target, options, store=node.store, settings=node.settings)).shards
+            [shard] = (
+                await open_weights(target, user, PullOptions(), store=node.store, settings=node.settings)
+            ).shards
             shard.ranges.close()
             assert [tensor.length for tensor in shard.layout.tensors] == [SIZE]
 

@@ -10,14 +10,16 @@ from nodes import hung, mute, until
 from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
-from megalfs.engine.api import open_weights, run_pull
+from megalfs.engine.api import run_pull
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net import reach
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.client import Hub
+from megalfs.hub.pull.opening import open_weights
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess, HfTarget
 
 NAME, NEVER_S = "acme/mixed", 3600.0
@@ -67,7 +69,9 @@ async def by_pull(home, hub, target=f"hf://{NAME}", **settings):
     with Store(Root.open(home / "root", create=True)) as store:
         summary = await run_pull(
             [target],
-            PullOptions(hf=access(home, hub), listen=HostPort("127.0.0.1", 0), wait_peers_s=NEVER_S),
+            PullOptions(
+                schemes=[HfScheme(access(home, hub))], listen=HostPort("127.0.0.1", 0), wait_peers_s=NEVER_S
+            ),
             store=store,
             settings=Settings(discover=False, hub_upstream=hub.url, **settings),
             cwd=home,
@@ -81,9 +85,11 @@ async def by_pull(home, hub, target=f"hf://{NAME}", **settings):
 async def in_parts(home, hub, **settings):
     with Store(Root.open(home / "root", create=True)) as store:
         chosen = Settings(discover=False, hub_upstream=hub.url, **settings)
-        options = PullOptions(hf=access(home, hub))
+        user = access(home, hub)
         [shard] = (
-            await open_weights(HfTarget.parse(f"hf://{NAME}"), options, store=store, settings=chosen)
+            await open_weights(
+                HfTarget.parse(f"hf://{NAME}"), user, PullOptions(), store=store, settings=chosen
+            )
         ).shards
         assert await asyncio.to_thread(shard.ranges.read, MIB, 100) == FILES["model.safetensors"][MIB:][:100]
         shard.ranges.close()

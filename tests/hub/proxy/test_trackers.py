@@ -17,13 +17,15 @@ from nodes import until, url
 from stand_in_hub import OWNER, StandInHub
 
 from megalfs.config import Settings
-from megalfs.engine.api import http_server, open_weights, run_pull
+from megalfs.engine.api import http_server, run_pull
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.node.node import PeerNode
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
+from megalfs.hub.pull.opening import open_weights
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess, HfTarget
 from megalfs.keep.core.keep import HUB_NAMES
 from megalfs.keep.fleet import FleetService
@@ -55,7 +57,7 @@ async def by_pull(home: Path, upstream: str, name: str, settings: dict[str, Any]
     with Store(Root.open(home / "root", create=True)) as store:
         await run_pull(
             [f"hf://{name}"],
-            PullOptions(hf=access(home, upstream)),
+            PullOptions(schemes=[HfScheme(access(home, upstream))]),
             store=store,
             settings=Settings(discover=False, share=False, hub_upstream=upstream, **settings),
             cwd=home,
@@ -68,7 +70,8 @@ async def in_parts(home: Path, upstream: str, name: str, settings: dict[str, Any
     with Store(Root.open(home / "root", create=True)) as store:
         weights = await open_weights(
             HfTarget.parse(f"hf://{name}"),
-            PullOptions(hf=access(home, upstream)),
+            access(home, upstream),
+            PullOptions(),
             store=store,
             settings=Settings(discover=False, hub_upstream=upstream, **settings),
         )

@@ -18,12 +18,14 @@ from stand_in_hub import READER, StandInHub
 from megalfs.config import Settings
 from megalfs.engine.api import run_pull
 from megalfs.engine.publish.ingest import publish
-from megalfs.engine.pull.request import PullOptions, PullSummary
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.pull.request import PullSummary
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError, OriginRefusedError, PartialError, TemporaryError, UsageError
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.core.values import HfRepo
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess, HfTarget
 
 WEIGHTS = model_bytes(6 * MIB)
@@ -235,7 +237,7 @@ def test_a_cached_model_is_reused_in_every_cache_layout(tmp_path: Path, hub: Sta
     access = HfAccess.of(
         {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf"), "HOME": str(tmp_path)}, None, proxies={}
     )
-    found = pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access))
+    found = pull(tmp_path / "root", "hf://acme/minilm", PullOptions(schemes=[HfScheme(access)]))
     assert {file.path: file.path.read_bytes() for file in found.files} == {
         snapshot / path: content for path, content in FILES.items()
     }
@@ -263,11 +265,11 @@ def test_an_edited_file_in_a_snapshot_is_replaced_only_by_force(
         shown.write_bytes(edited)
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
     with pytest.raises(PartialError, match=f"'{name}' of acme/tiny.*did not write it") as refused:
-        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access))
+        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(schemes=[HfScheme(access)]))
     assert "--force" in str(refused.value.hint)
     assert (shown.read_bytes(), hub.bytes_sent) == (edited, 0)
     for is_forced in (True, False):
-        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access, force=is_forced))
+        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(schemes=[HfScheme(access)], force=is_forced))
         assert (shown.read_bytes(), mine.read_bytes()) == (files[name], edited)
 
 
@@ -284,9 +286,9 @@ def test_a_published_edit_is_replaced_only_by_force(
         publish(store, shown)
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
     with pytest.raises(MegalfsError, match="did not write it"):
-        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access))
+        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(schemes=[HfScheme(access)]))
     assert shown.read_bytes() == b"edited"
-    pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access, force=True))
+    pull(tmp_path / "root", "hf://acme/tiny", PullOptions(schemes=[HfScheme(access)], force=True))
     assert shown.read_bytes() == FILES[name]
 
 
@@ -313,7 +315,7 @@ def test_a_forced_pull_that_fails_keeps_a_link(
     monkeypatch.setattr("megalfs.hub.outage.BRIEF_S", 0.0)
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
     with pytest.raises(MegalfsError, match="the Hub is away"):
-        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access, force=True))
+        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(schemes=[HfScheme(access)], force=True))
     assert shown.read_bytes() == b"edited"
 
 
@@ -323,7 +325,7 @@ def test_an_empty_file_in_a_cache_without_links_is_repaired(tmp_path: Path, hub:
         (snapshot / path).resolve().replace(snapshot / path)
         (snapshot / path).write_bytes(b"")
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
-    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access))
+    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(schemes=[HfScheme(access)]))
     assert {path: (snapshot / path).read_bytes() for path in FILES} == FILES
 
 
@@ -336,7 +338,7 @@ def test_a_damaged_file_that_models_share_is_not_written_to(tmp_path: Path, hub:
     access = HfAccess.of(
         {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf"), "HOME": str(tmp_path)}, None, proxies={}
     )
-    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access, force=True))
+    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(schemes=[HfScheme(access)], force=True))
     assert (snapshot / "model.safetensors").read_bytes() == WEIGHTS
     assert payload.read_bytes() == bytes(len(WEIGHTS))
 
@@ -352,7 +354,7 @@ def test_only_the_upstream_hub_makes_a_found_model_public(
     pull(
         tmp_path / "root",
         "hf://acme/minilm",
-        PullOptions(hf=access),
+        PullOptions(schemes=[HfScheme(access)]),
         hub_upstream=hub.url if is_upstream else None,
         hub_caches=(str(found.parents[2]),),
     )
@@ -370,7 +372,7 @@ def test_another_pull_creates_the_targets_meanwhile(
 ) -> None:
     """The ranks of one job pull to one place. The first one's files stay."""
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
-    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access))
+    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(schemes=[HfScheme(access)]))
     place, inodes = tmp_path / "job", {}
 
     def check_too_early(target: Path) -> bool:
@@ -381,7 +383,7 @@ def test_another_pull_creates_the_targets_meanwhile(
 
     for module in ("from_disk", "job"):
         monkeypatch.setattr(f"megalfs.engine.pull.{module}.check_target", check_too_early)
-    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access, dest=place))
+    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(schemes=[HfScheme(access)], dest=place))
     assert inodes == {place / path: (place / path).stat().st_ino for path in FILES}
 
 
@@ -428,7 +430,7 @@ def test_a_pull_waits_for_a_hub_that_hangs(
     monkeypatch.setattr("megalfs.hub.outage.PROBE_S", 0.01)
     hub.hangs, hub.refuses, hub.refuses_below = True, 1, place
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
-    options = PullOptions(hf=access, dest=tmp_path / "here")
+    options = PullOptions(schemes=[HfScheme(access)], dest=tmp_path / "here")
     pull(tmp_path / "root", "hf://acme/minilm/*.json", options, hub_upstream=hub.url if is_upstream else None)
     assert (tmp_path / "here" / "config.json").read_bytes() == b"{}"
 
@@ -442,5 +444,9 @@ def test_a_pull_sits_out_a_few_long_rate_limits_on_a_small_file(
     hub.refuses, hub.refuses_below, hub.limit_headers = refusals, "/acme/", {"Retry-After": "0"}
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
     with nullcontext() if refusals == 1 else pytest.raises(OriginRefusedError):
-        pull(tmp_path / "root", "hf://acme/minilm/*.json", PullOptions(hf=access, dest=tmp_path / "here"))
+        pull(
+            tmp_path / "root",
+            "hf://acme/minilm/*.json",
+            PullOptions(schemes=[HfScheme(access)], dest=tmp_path / "here"),
+        )
     assert (tmp_path / "here" / "config.json").exists() == (refusals == 1)

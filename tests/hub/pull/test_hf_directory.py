@@ -13,14 +13,16 @@ from megalfs.config import Settings
 from megalfs.engine.api import run_pull
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.protocol.sources import Sources
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.removing import remove
 from megalfs.errors import NotFoundError, PartialError, PolicyError
 from megalfs.hub.cache.directory import HfDirectory, pulled_files
+from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.core.values import HfFile
 from megalfs.hub.pull.model import HfPull
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 NAME = "acme/minilm"
@@ -48,7 +50,7 @@ def pull(tmp_path, hub, place):
         with Store(Root.open(tmp_path / machine, create=True)) as store:
             work = run_pull(
                 [target],
-                PullOptions(hf=access, **{"dest": place} | options),
+                PullOptions(schemes=[HfScheme(access)], **{"dest": place} | options),
                 store=store,
                 settings=Settings(discover=False, share=False, hub_upstream=hub.url),
                 cwd=tmp_path,
@@ -145,9 +147,9 @@ def test_rm_removes_the_notes_and_directories_of_files_that_never_arrived(
         for folder in ("onnx", "gguf"):  # a pull makes these before it fetches the file
             HfDirectory(store, place).note(HfFile(f"{folder}/model.bin", 1, "0" * 40, None))
             (place / folder).mkdir()
-        remove(store, place, is_dry=True)
+        remove(store, place, HUB_CLIENTS, is_dry=True)
         assert "onnx/model.bin" in {file.path for file in pulled_files(place)}
-        remove(store, place)
+        remove(store, place, HUB_CLIENTS)
     assert not place.exists()
 
 
@@ -155,7 +157,7 @@ def test_rm_refuses_the_download_of_another_machine(tmp_path, hub, place, pull):
     hub.add(NAME, OLD)
     pull()
     with Store(Root.open(tmp_path / "second", create=True)) as store, pytest.raises(NotFoundError):
-        remove(store, place)
+        remove(store, place, HUB_CLIENTS)
     assert files_in(place) == OLD
 
 
@@ -164,7 +166,7 @@ def test_rm_of_a_subdirectory_keeps_the_other_notes(tmp_path, hub, place, pull):
     pull()
     (place / "model.bin").unlink()
     with Store(Root.open(tmp_path / "first", create=False)) as store:
-        remove(store, place / "onnx")
+        remove(store, place / "onnx", HUB_CLIENTS)
     assert {file.path for file in pulled_files(place)} == OLD.keys()
 
 

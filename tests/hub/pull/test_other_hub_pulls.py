@@ -15,13 +15,14 @@ from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
 from megalfs.engine.api import run_pull
+from megalfs.engine.disk.foreign import SHARED_MARKER
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.publish import ingest
 from megalfs.engine.pull import from_disk
 from megalfs.engine.pull.blob import placing
 from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.job import small_job
-from megalfs.engine.pull.request import PullOptions
+from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store import verify
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.path_marks import is_found, pulled_at
@@ -32,11 +33,12 @@ from megalfs.engine.writing.removing import remove
 from megalfs.errors import PolicyError
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.cache.found import KEPT_SUFFIX
-from megalfs.hub.cache.search import SHARED_MARKER
+from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.core.excerpt import Numbers, Share
 from megalfs.hub.core.values import HfFile, HfRepo
 from megalfs.hub.pull import model as hf
 from megalfs.hub.pull import share as hf_share
+from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
 NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(300_000)
@@ -57,13 +59,13 @@ def store_of(home, root="root"):
     return Store(Root.open(home / root, create=True))
 
 
-def pull(home, hub, root="root", **options):
+def pull(home, hub, root="root", share=Share(), **options):  # noqa: B008 - frozen
     """Runs a pull in this process. All roots share the cache in `home`."""
     access = HfAccess.of({"HF_HOME": str(home), "HF_ENDPOINT": hub.url}, None, proxies={})
     with store_of(home, root) as store:
         work = run_pull(
             [f"hf://{NAME}"],
-            PullOptions(hf=access, **options),
+            PullOptions(schemes=[HfScheme(access, share)], **options),
             store=store,
             settings=Settings(discover=False, share=False, hub_upstream=hub.url),
             cwd=home,
@@ -177,7 +179,7 @@ def test_an_excerpt_of_other_layers_is_removed(tmp_path, hub, monkeypatch, other
 
     def remove_first():
         with store_of(tmp_path) as store:
-            remove(store, old)
+            remove(store, old, HUB_CLIENTS)
 
     if other == "removes it too":
         before(monkeypatch, hf_share, "remove", remove_first)

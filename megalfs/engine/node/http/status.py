@@ -67,7 +67,7 @@ def with_files(node: PeerNode, state: dict[str, object]) -> bytes:
         {"oid": oid, "size": size, "state": odd.get(oid, FileState.WHOLE).value, "paths": paths}
         for oid, size, paths in node.store.index.paths()
     ]
-    models = [] if node.found is None else [model.name for model in node.found.models()]
+    models = [] if node.found is None else node.found.names()
     return msgspec.json.encode({**state, "files": files, "models": models})
 
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.disk.foreign import is_in_cache
 from megalfs.engine.disk.stamp import Stamp
 from megalfs.engine.disk.target import among_other_pulls
 from megalfs.engine.formats.ids import ManifestId
@@ -28,8 +29,6 @@ from megalfs.engine.store.path_marks import mark_pulled, note_found, unmark_pull
 from megalfs.engine.store.verify import stamp_holding
 from megalfs.engine.writing.partial import Partial
 from megalfs.errors import PolicyError
-from megalfs.hub.cache.search import is_in_cache
-from megalfs.hub.cache.unsynced import mark_unsynced
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
@@ -137,8 +136,9 @@ class Placement:
         target = self._request.target
         if is_in_cache(target) and not target.exists():  # or other pulls would take it for a client's file
             mark_pulled(self._node.store.root, target, self._request.oid)
-        if is_in_cache(target) and self._node.settings.durable and not partial.will_sync:
-            mark_unsynced(target, partial.fd)
+        owner = self._node.foreign_owner
+        if owner and is_in_cache(target) and self._node.settings.durable and not partial.will_sync:
+            owner.mark_unsynced(target, partial.fd)
         return among_other_pulls(target, lambda: self._rename(partial, fds))
 
     def _unmark(self) -> None:

@@ -23,13 +23,14 @@ from megalfs.engine.net import reach
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.protocol.tally import LOGIN_PHASE, Snapshot
+from megalfs.engine.pull.options import scheme_of
 from megalfs.errors import CancelledByUserError, MegalfsError
-from megalfs.hub.pull.target import HF_SCHEME
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
     from megalfs.engine.formats.ids import Oid
-    from megalfs.engine.pull.request import Located, PullOptions, PullSummary
+    from megalfs.engine.pull.options import PullOptions
+    from megalfs.engine.pull.request import Located, PullSummary
     from megalfs.engine.store.blobs import Store
     from megalfs.git.lfs.client.client import LfsClient
     from megalfs.git.lfs.client.origins import Locator
@@ -60,8 +61,6 @@ async def pull_targets(
     nodes = [node for origin in options.sources.origins if (node := _node_at(origin)) is not None]
     options = replace(options, sources=options.sources | Sources(peers=tuple(nodes)))
     reach.name(options.sources.places)
-    if options.hf is not None:
-        reach.guide(options.hf.hub.url)
     plan: WorkTreePull | None = None
     if options.dest is None and all(map(os.path.exists, targets)):
         from megalfs.git.lfs.worktree.worktree import WorkTreePull
@@ -73,7 +72,7 @@ async def pull_targets(
         run_pull, store=store, settings=settings, cwd=Path.cwd(), on_progress=on_progress, stop=stop
     )
     if plan is None:
-        if (include or exclude) and not all(each.startswith(HF_SCHEME) for each in targets):
+        if (include or exclude) and not all(scheme_of(each, options.schemes) for each in targets):
             log.warning("--include and --exclude do not apply: they need hf://, or a work tree without -o")
         return await run(targets, options, on_done=on_done)
 

@@ -37,26 +37,6 @@ _STATE_MAGIC = b"megalfs-state-v1\n"
 Kind = Literal["node", "repo", "file", "state"]
 
 
-class NodeAddress(Struct, frozen=True):
-    """A node and where it listens: `did:key:...@HOST:PORT`."""
-
-    key: NodeKey
-    address: HostPort
-
-    @classmethod
-    def parse(cls, text: str) -> NodeAddress:
-        """Reads `KEY@HOST:PORT`.
-
-        Raises:
-            UsageError: anything else.
-        """
-        key, _, address = text.rpartition("@")
-        return cls(NodeKey.parse(key), HostPort.parse(address))
-
-    def __str__(self) -> str:
-        return f"{self.key}@{self.address}"
-
-
 class NodeBody(Struct, frozen=True):
     """A node's presence. `digest` covers all other announcements of the node."""
 

@@ -1,0 +1,98 @@
+"""The options of a pull command. Its schemes are how an integration adds a kind of TARGET, such as `hf://`.
+
+The entry point puts its schemes into `PullOptions.schemes`. The first scheme that takes a TARGET lists its files and
+makes their jobs. The engine then pulls those jobs as it does all others.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+from msgspec import Struct, field
+
+from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.pull.request import WAIT_LOST_S, WAIT_PEERS_S
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+    from pathlib import Path
+
+    from megalfs.engine.formats.hostport import HostPort
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.net.threads import StopSignal
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.protocol.tally import Snapshot
+    from megalfs.engine.pull.job import Job
+    from megalfs.engine.pull.request import Located
+
+
+class PullOptions(Struct, frozen=True, kw_only=True):
+    """The options of a pull command, apart from its targets.
+
+    Attributes:
+        unedited: a directory whose files are never edited, so identical files in it may share an inode.
+        schemes: the kinds of TARGET that integrations add.
+        admit: called with a tree's blobs and their sizes before any is fetched. May raise SpaceError.
+        is_secret: all blobs belong to a gated or private model.
+        contents: the proven bytes of small blobs that the caller has read already.
+    """
+
+    dest: Path | None = None
+    is_dest_directory: bool = False  # DEST was typed with a trailing slash
+    sources: Sources = field(default_factory=Sources)
+    located: Mapping[Oid, Located] = field(default_factory=dict)
+    force: bool = False
+    wait_peers_s: float = WAIT_PEERS_S
+    wait_lost_s: float = WAIT_LOST_S
+    linger_s: float = 0.0
+    listen: HostPort | None = None
+    proxies: Mapping[str, str] = field(default_factory=dict)
+    unedited: Path | None = None
+    admit: Callable[[Mapping[Oid, int]], Awaitable[None]] | None = None
+    schemes: Sequence[Scheme] = ()
+    is_secret: bool = False
+    contents: Mapping[Oid, bytes] = field(default_factory=dict)
+
+
+class SchemePull(Protocol):
+    """The pull of one TARGET. Its methods block, are called in their order, and raise MegalfsError."""
+
+    notes: list[str]
+    stop: StopSignal
+    """Set when `begin` must write no further file."""
+
+    def look_up(self) -> None:
+        """Lists the files. A pull that has waited long for its lock opens the TARGET again."""
+
+    def begin(self) -> list[Job]:
+        """Makes a job for each file. It may finish some of them itself."""
+
+    def snapshot(self) -> Snapshot | None:
+        """The progress of `begin`, once it has any. Called on the event loop; does not block."""
+
+    def finish(self) -> None:
+        """Called after all jobs have ended, also after failures."""
+
+
+class Scheme(Protocol):
+    """A kind of TARGET, with the options and logins of one command. It imports its pull only in `open`."""
+
+    def takes(self, target: str) -> bool:
+        """Whether a TARGET is of this kind."""
+
+    def describe(self, target: str) -> dict[str, object]:
+        """Describes a TARGET for a dry run. Raises UsageError for a malformed one."""
+
+    def prepare(self, node: PeerNode, targets: Sequence[str]) -> None:
+        """Called before any pull, with all TARGETs. Raises UsageError if its options do not fit them."""
+
+    def lock_key(self, targets: Sequence[str]) -> tuple[Path | None, object]:
+        """The directory that all these TARGETs go to without `-o`, if it has one; and what makes pulls equal."""
+
+    def open(self, node: PeerNode, options: PullOptions, target: str, cwd: Path) -> SchemePull:
+        """Raises UsageError for a malformed TARGET."""
+
+
+def scheme_of(target: str, schemes: Iterable[Scheme]) -> Scheme | None:
+    """The scheme that takes a TARGET. None for the engine's own kinds."""
+    return next((scheme for scheme in schemes if scheme.takes(target)), None)

@@ -1,0 +1,107 @@
+"""What the engine needs from an integration whose programs keep files on this disk, such as the Hub's clients.
+
+`engine/disk/foreign.py` recognises such files. A `ForeignOwner` knows their records and links, and `FoundFiles` offers
+them as sources of blobs.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from pathlib import Path
+
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.store.blobs import Store
+
+
+class Download(Protocol):
+    """A directory that the pull of a scheme has filled. It has notes instead of a tree. Names are paths in it."""
+
+    path: Path
+
+    def names(self) -> Iterator[str]:
+        """The files that pulls have written here, or were about to write."""
+
+    def is_own(self, name: str, /) -> bool:
+        """Whether a pull has written a file, and no other program has taken it over."""
+
+    def is_unedited(self, name: str, /) -> bool:
+        """Whether a file has the bytes that a pull wrote."""
+
+    def forget(self, name: str, /) -> None:
+        """Removes the notes of a removed file."""
+
+
+class ForeignOwner(Protocol):
+    """Answers for the files of other programs. Methods block."""
+
+    def downloads_around(self, store: Store, path: Path) -> list[Download]:
+        """The downloads that are or contain a path."""
+
+    def is_repository(self, name: str) -> bool:
+        """Whether a directory of this name holds a repository in a cache."""
+
+    def links_to(self, blob: Path, folder: Path) -> Iterator[Path]:
+        """The symlinks in a repository's directory that must be removed together with a blob."""
+
+    def how_to_remove(self, path: Path) -> str:
+        """A hint that names the owner's command which removes a path."""
+
+    def is_updated(self, path: Path, oid: Oid) -> bool:
+        """Whether the owner has replaced a blob with another version."""
+
+    def restore_name(self, blob: Path) -> None:
+        """Gives a blob in a cache its name back, if a node has freed it for a client."""
+
+    def take_up(self, store: Store, path: Path, oid: Oid, progress: Callable[[int], None]) -> bool:
+        """Hashes a file that a pull has asked for, and records it if it is the blob. It stays the owner's."""
+
+    def mark_unsynced(self, blob: Path, fd: int) -> None:
+        """Marks the download in `fd`, which gets its name in a cache before it is synced."""
+
+
+class FoundFiles(Protocol):
+    """Files that were on this disk before megalfs. Their names give their oids; they are hashed on first use.
+
+    Thread-safe. Methods block unless they use the last scan.
+    """
+
+    def names(self) -> list[str]:
+        """The names of the models that have these files."""
+
+    def refresh(self) -> set[Oid]:
+        """Looks for new files if a directory has changed. Returns the ids to announce."""
+
+    def has(self, oid: Oid) -> bool:
+        """Whether a file from the last scan may hold the blob."""
+
+    def may_have(self, oid: Oid) -> bool:
+        """As `has`, but a file on a mount that hangs counts too."""
+
+    def among(self, oids: Iterable[Oid]) -> set[Oid]:
+        """Those of the blobs that `take_up` would look at."""
+
+    def can_link(self, oid: Oid, directory: Path) -> bool:
+        """Whether a blob needs no room in a directory, because its file can be linked there."""
+
+    def foreign_files(self, oid: Oid) -> list[Path]:
+        """The files that may hold a blob and that megalfs did not write."""
+
+    def take_up(
+        self, oid: Oid, progress: Callable[[int], None] | None = None, *, may_wait: bool = True
+    ) -> bool:
+        """Hashes the file of a blob and starts serving it. False if no file holds the blob."""
+
+    def read(self, oid: Oid, *, bytes_max: int) -> bytes | None:
+        """The proven bytes of a short blob."""
+
+    def is_private(self, oid: Oid) -> bool:
+        """Whether an id from `refresh` is for the cluster only."""
+
+    def is_public(self, oid: Oid) -> bool:
+        """Whether this process has seen the file in a public model."""
+
+    def share(self, oids: Iterable[Oid], open_up: Callable[..., None]) -> list[Oid]:
+        """Makes files public. Returns those that were not public before."""

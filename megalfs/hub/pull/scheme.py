@@ -1,0 +1,60 @@
+"""Adds `hf://` to a pull: the `Scheme` of `engine/pull/options.py`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
+
+from megalfs.engine.net import reach
+from megalfs.engine.protocol.link import HF_SCHEME
+from megalfs.errors import UsageError
+from megalfs.hub.core.excerpt import Share
+from megalfs.hub.others import found_models
+from megalfs.hub.pull.target import HfAccess, HfTarget
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.pull.options import PullOptions, SchemePull
+
+
+class HfScheme(Struct, frozen=True):
+    """The Hub as this user sees it, and the parts to pull of its models."""
+
+    access: HfAccess
+    share: Share = field(default_factory=Share)
+
+    def takes(self, target: str) -> bool:
+        """Whether a TARGET names a repository of the Hub."""
+        return target.startswith(HF_SCHEME)
+
+    def describe(self, target: str) -> dict[str, object]:
+        """The repository and the revision, without a request."""
+        named = HfTarget.parse(target)
+        return {"kind": "hub", "repository": named.repo.path, "revision": named.revision}
+
+    def prepare(self, node: PeerNode, targets: Sequence[str]) -> None:
+        """Offers the models that this user has already to every pull of the command."""
+        if self.share and (other := next((each for each in targets if not self.takes(each)), None)):
+            raise UsageError(f"--layers and --experts are for models at {HF_SCHEME}, not for '{other}'")
+        reach.guide(self.access.hub.url)
+        found_models(node, self.access.cache)
+
+    def lock_key(self, targets: Sequence[str]) -> tuple[Path | None, object]:
+        """Whole models go to the cache."""
+        access, is_cached = self.access, not self.share and all(map(self.takes, targets))
+        what = self.share, access.hub.url, access.include, access.exclude, access.is_offline
+        return access.cache.directory if is_cached else None, what
+
+    def open(self, node: PeerNode, options: PullOptions, target: str, cwd: Path) -> SchemePull:
+        """The pull of one model."""
+        from megalfs.hub.pull.model import HfPull  # with its modules, 4 % of a pull's start
+
+        named = HfTarget.parse(target)
+        directory = None if options.dest is None else cwd / options.dest
+        if self.share and directory is None:  # never the cache, whose files are whole
+            directory = cwd / named.repo.name.rpartition("/")[2]
+        return HfPull(node, options, named, directory, self.access, self.share)
