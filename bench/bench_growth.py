@@ -28,13 +28,13 @@ from megalfs.cli.process import allow_many_files
 from megalfs.config import Settings
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.health import Disk, Kept
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.tracker import TrackerAnnouncement
 from megalfs.engine.publish.publishing import publish_link
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.keep.core.fleet import MachineState
-from megalfs.keep.core.keep import Disk, Kept
 
 NAMESPACE = 'ip link set lo up && ip route add local 10.9.0.0/16 dev lo && GROWTH_INSIDE=1 exec "$@"'
 WAIT_S_MAX = 900.0

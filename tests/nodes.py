@@ -16,13 +16,13 @@ from megalfs.engine.api import http_server
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.node.node import PeerNode, ServiceFactory
+from megalfs.engine.protocol.health import Keeping
 from megalfs.engine.publish.publishing import PublishedLink, publish_link
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.client import Hub
 from megalfs.hub.pull.target import HfAccess
-from megalfs.keep.core.keep import Keeping
 from megalfs.keep.keeper import Keeper
 from megalfs.keep.kept_models import HubNames
 

@@ -44,11 +44,7 @@ ALLOWED = {
 # Imports that still point the wrong way. This list may only shrink.
 EXCEPTIONS = {
     ("config", "keep.core.keep"),
-    ("engine.node.http.status", "keep.core.keep"),
     ("engine.node.node", "git.repos.table"),
-    ("engine.node.node", "keep.core.fleet"),
-    ("engine.node.node", "keep.core.keep"),
-    ("engine.node.twins", "keep.core.fleet"),
     ("engine.publish.audience", "git.repos.table"),
     ("engine.publish.audience", "hub.cache.found"),
     ("engine.store.access", "git.repos.core.repoid"),

@@ -24,6 +24,7 @@ from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.node.http.callers import may_steer, uid_of
 from megalfs.engine.node.http.requests import read_json
+from megalfs.engine.protocol.health import Keeping, Trouble
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.places import is_loopback
 from megalfs.engine.protocol.sources import place_of
@@ -43,13 +44,12 @@ from megalfs.keep.core.fleet import (
     Name,
     SavedReport,
     SeenMachine,
-    Trouble,
     brought_up,
     count_fitting,
     findings,
     sentence,
 )
-from megalfs.keep.core.keep import Keeping, without_channel
+from megalfs.keep.core.keep import without_channel
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode

@@ -16,7 +16,8 @@ from typing import Any
 from megalfs.config import Settings
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import in_daemon_thread
-from megalfs.keep.core.keep import VERSIONS, HookState, Location, without_channel
+from megalfs.engine.protocol.health import HookState
+from megalfs.keep.core.keep import VERSIONS, Location, without_channel
 from megalfs.keep.versions import Hook, KeepRecords
 
 log = logging.getLogger(__name__)

@@ -31,6 +31,7 @@ from megalfs.engine.net.threads import StopSignal
 from megalfs.engine.node.http.callers import may_steer, uid_of
 from megalfs.engine.node.http.requests import read_json
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
+from megalfs.engine.protocol.health import Disk, Keeping, Kept, Trouble
 from megalfs.engine.protocol.link import Link
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.pull.blob.blob import joinable_pulls
@@ -40,13 +41,9 @@ from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.swarm.events import tell
 from megalfs.engine.swarm.troubles import Troubles
 from megalfs.errors import MegalfsError, NotFoundError, SpaceError, UsageError
-from megalfs.keep.core.fleet import Trouble
 from megalfs.keep.core.keep import (
     HUB_NAMES,
     ID_DIGITS,
-    Disk,
-    Keeping,
-    Kept,
     Location,
     Plan,
     Subscription,

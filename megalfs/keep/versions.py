@@ -42,6 +42,7 @@ from megalfs.engine.disk.open_files import is_any_open
 from megalfs.engine.disk.quota import FREE_SHARE_MIN
 from megalfs.engine.disk.stamp import ChangedError
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.health import Disk
 from megalfs.engine.publish.ingest import take_up
 from megalfs.engine.publish.moves import follow_move, record_move
 from megalfs.engine.store.batches import batches
@@ -58,7 +59,7 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.hub.cache.owner import HUB_CLIENTS
-from megalfs.keep.core.keep import HUB_NAMES, VERSIONS, Disk, Location, Subscription, Version
+from megalfs.keep.core.keep import HUB_NAMES, VERSIONS, Location, Subscription, Version
 
 if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store

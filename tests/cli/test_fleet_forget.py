@@ -12,10 +12,10 @@ from processes import environment
 from megalfs.cli.context import Context
 from megalfs.cli.main import make_parser
 from megalfs.cli.ui import Ui
+from megalfs.engine.protocol.health import Disk, Kept
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import NotFoundError, PartialError
 from megalfs.keep.core.fleet import STOPPED, MachineState
-from megalfs.keep.core.keep import Disk, Kept
 from megalfs.keep.fleet import FleetService
 
 

@@ -14,10 +14,10 @@ from megalfs.cli.main import make_parser
 from megalfs.cli.ui import Ui
 from megalfs.engine.net.web.http import JSON_BYTES_MAX
 from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.health import Disk, Kept
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import PartialError
 from megalfs.keep.core.fleet import PRIVATE, SILENT_S, MachineState
-from megalfs.keep.core.keep import Disk, Kept
 from megalfs.keep.fleet import FleetService
 
 READY = Kept(name="m", path="/m", state="ready")

@@ -8,9 +8,9 @@ from pathlib import Path
 from nodes import get, running
 
 from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.health import Disk, Kept
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.keep.core.fleet import MachineState
-from megalfs.keep.core.keep import Disk, Kept
 from megalfs.keep.fleet import FleetService
 
 

@@ -14,10 +14,10 @@ from megalfs.config import Settings
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.node.local_node import post_machine
 from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.health import Disk, Kept
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import TemporaryError
 from megalfs.keep.core.fleet import SILENT_S, STOPPED, MachineState
-from megalfs.keep.core.keep import Disk, Kept
 from megalfs.keep.fleet import FORGET_PATH, FleetService
 
 

@@ -49,6 +49,7 @@ from megalfs.engine.node.record_questions import RecordQuestions
 from megalfs.engine.node.referrals import Referrer
 from megalfs.engine.node.relay import WAIT, Relay
 from megalfs.engine.node.watch import Watch
+from megalfs.engine.protocol.health import Keeping, Trouble
 from megalfs.engine.protocol.messages import Join, PeerAddress, PeerExchange
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.places import host_named_by
@@ -70,8 +71,6 @@ from megalfs.errors import (
     NotFoundError,
     TemporaryError,
 )
-from megalfs.keep.core.fleet import Trouble
-from megalfs.keep.core.keep import Keeping
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.protocol.health import Trouble
 from megalfs.errors import MegalfsError
-from megalfs.keep.core.fleet import Trouble
 
 if TYPE_CHECKING:
     from megalfs.engine.formats.hostport import HostPort

@@ -14,9 +14,10 @@ from typing import Annotated, Literal, TypeAlias
 from msgspec import Meta, Struct, field, msgpack
 from msgspec.structs import replace
 
+from megalfs.engine.protocol.health import Disk, Kept, Trouble
 from megalfs.engine.protocol.node_key import KEY_BYTES, NodeKey
 from megalfs.engine.protocol.places import network_of
-from megalfs.keep.core.keep import HUB_NAMES, Disk, Kept, without_channel
+from megalfs.keep.core.keep import HUB_NAMES, without_channel
 
 SILENT_S = 210.0  # a tracker forgets peers after the same time
 REMEMBERED_S = 86400.0
@@ -25,7 +26,6 @@ NAMES_MAX = 4096  # of one machine
 OLDER_NAMES_MAX = 256  # the limit of trackers up to version b3f75ce; they refuse a machine with more
 TEXT_CHARS_MAX = 64 << 20  # for all machines together: without a cluster_secret any client can report
 MESSAGE_BYTES_MAX = 900_000  # a call between nodes carries 1 MiB
-TROUBLE_CHARS_MAX = 1000
 TROUBLES_MAX = 64
 STOPPED = "its node was stopped"
 # At a foreign tracker, this name stands for all gated and private models of a machine.
@@ -38,18 +38,6 @@ EVENTS_MAX = 20
 Word = Annotated[str, Meta(max_length=255)]
 Name: TypeAlias = tuple[str, str]
 """A followed name, and the key that signs it."""
-
-
-class Trouble(Struct, frozen=True):
-    """A problem of the machine itself, with a hint on how to fix it."""
-
-    text: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)]
-    hint: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)] = ""
-    is_bad: bool = False
-
-    def shortened(self) -> Trouble:
-        """Cuts the texts to the length that trackers accept."""
-        return replace(self, text=self.text[:TROUBLE_CHARS_MAX], hint=self.hint[:TROUBLE_CHARS_MAX])
 
 
 _PROBLEM = "a Hub model has a problem; run megalfs keep on that machine to see it"

@@ -12,7 +12,7 @@ channel is published, and the version of `llama` otherwise. Programs find either
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Literal, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -29,7 +29,6 @@ HUB_NAMES = "hf/"  # the prefix of names that come from the Hugging Face Hub ins
 
 Location: TypeAlias = tuple[str, str]
 """The directory of models, and the name in it."""
-HookState: TypeAlias = Literal["", "running", "failed"]
 Locatable = TypeVar("Locatable", "Subscription", "Version")
 
 
@@ -120,59 +119,6 @@ class Version(Struct, frozen=True, kw_only=True):
     def path(self) -> str:
         """The path of the version's file or directory."""
         return f"{self.directory}/{VERSIONS}/{self.name}/{self.oid[:ID_DIGITS]}"
-
-
-class Kept(Struct, frozen=True, kw_only=True):
-    """The status of a name on one machine. Sizes are in bytes, and `rate` is in bytes per second.
-
-    Attributes:
-        seq, have: the newest known version, and the version that the name links to; 0 for none.
-        key: the key that signs the followed name; "" if only pinned jobs subscribe to it.
-        why: why the name is not ready, or the local version is not the newest. `code` is the matching exit code.
-        since: since when the local version may be outdated, in seconds since 1970; 0 if it is current.
-        version: the first digits of the oid that belongs to `seq`.
-        hook: the state of `keep_hook` after the last switch; "" if it succeeded or none is set.
-    """
-
-    name: str
-    path: str
-    seq: int = 0
-    have: int = 0
-    key: str = ""
-    state: Literal["ready", "fetching", "failed"] = "fetching"
-    bytes: int = 0
-    done: int = 0
-    rate: int = 0
-    why: str = ""
-    code: int = 0
-    since: int = 0
-    version: str = ""
-    hook: HookState = ""
-
-    def answers_to(self, name: str) -> bool:
-        """Whether this entry is `name`, or the channel that programs find under `name`."""
-        return name == self.name or (name == without_channel(self.name) and self.path.endswith(f"/{name}"))
-
-
-class Disk(Struct, frozen=True, kw_only=True):
-    """The disk that holds the models. Sizes are in bytes; `ours` counts each file of the models once."""
-
-    path: str
-    total: int
-    free: int
-    ours: int
-
-
-class Keeping(Struct, frozen=True, kw_only=True):
-    """The names that one machine keeps, and their disk.
-
-    Attributes:
-        private: the names of Hub models that are not known to be public.
-    """
-
-    kept: tuple[Kept, ...] = ()
-    disk: Disk | None = None
-    private: frozenset[str] = frozenset()
 
 
 class Plan(Struct, frozen=True):

@@ -18,6 +18,7 @@ from megalfs.config import Settings
 from megalfs.engine.api import _key_after_move
 from megalfs.engine.node import twins
 from megalfs.engine.node.reload import reload
+from megalfs.engine.protocol.health import Disk, Kept
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.tracker import TrackerAnnouncement
@@ -31,7 +32,6 @@ from megalfs.hub import answers, outage
 from megalfs.keep import following
 from megalfs.keep.core import fleet as fleet_table
 from megalfs.keep.core.fleet import OLDER_NAMES_MAX, MachineState, SeenMachine, findings
-from megalfs.keep.core.keep import Disk, Kept
 from megalfs.keep.fleet import FleetService
 
 

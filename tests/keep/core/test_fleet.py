@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from megalfs.engine.protocol.health import Disk, Kept, Trouble
 from megalfs.engine.protocol.node_key import NodeKey
-from megalfs.keep.core.fleet import Fleet, MachineState, SeenMachine, Trouble, brought_up, findings, sentence
-from megalfs.keep.core.keep import Disk, Kept
+from megalfs.keep.core.fleet import Fleet, MachineState, SeenMachine, brought_up, findings, sentence
 
 
 def state(name: str, how: str = "ready", *, rate: int = 0, free: int = 50, why: str = "") -> MachineState:

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from megalfs.engine.protocol.health import Disk, Kept
 from megalfs.keep.core.fleet import STOPPED, MachineState, SeenMachine, brought_up
-from megalfs.keep.core.keep import Disk, Kept, Subscription, Version, decide, without_channel
+from megalfs.keep.core.keep import Subscription, Version, decide, without_channel
 from megalfs.keep.core.rollout import PATIENCE_S, Rollout
 
 

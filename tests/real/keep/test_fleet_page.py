@@ -9,8 +9,8 @@ from browser import look
 from machines import lan
 from processes import Megalfs
 
+from megalfs.engine.protocol.health import Disk, Kept
 from megalfs.keep.core.fleet import MachineState, SavedReport
-from megalfs.keep.core.keep import Disk, Kept
 
 __all__ = ["lan"]
 

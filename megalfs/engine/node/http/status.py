@@ -18,7 +18,7 @@ from megalfs.version import __version__
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
-    from megalfs.keep.core.keep import Kept
+    from megalfs.engine.protocol.health import Kept
 
 REASONS = {
     1: "unexpected", 2: "usage", 3: "not found", 4: "integrity", 5: "temporary", 6: "no space", 7: "not authorised",

@@ -1,0 +1,77 @@
+"""What a node reports about its machine: its problems, the names that it keeps, and their disk."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, TypeAlias
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+TROUBLE_CHARS_MAX = 1000
+HookState: TypeAlias = Literal["", "running", "failed"]
+
+
+class Trouble(Struct, frozen=True):
+    """A problem of the machine itself, with a hint on how to fix it."""
+
+    text: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)]
+    hint: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)] = ""
+    is_bad: bool = False
+
+    def shortened(self) -> Trouble:
+        """Cuts the texts to the length that trackers accept."""
+        return replace(self, text=self.text[:TROUBLE_CHARS_MAX], hint=self.hint[:TROUBLE_CHARS_MAX])
+
+
+class Kept(Struct, frozen=True, kw_only=True):
+    """The status of a name on one machine. Sizes are in bytes, and `rate` is in bytes per second.
+
+    Attributes:
+        seq, have: the newest known version, and the version that the name links to; 0 for none.
+        key: the key that signs the followed name; "" if only pinned jobs subscribe to it.
+        why: why the name is not ready, or the local version is not the newest. `code` is the matching exit code.
+        since: since when the local version may be outdated, in seconds since 1970; 0 if it is current.
+        version: the first digits of the oid that belongs to `seq`.
+        hook: the state of `keep_hook` after the last switch; "" if it succeeded or none is set.
+    """
+
+    name: str
+    path: str
+    seq: int = 0
+    have: int = 0
+    key: str = ""
+    state: Literal["ready", "fetching", "failed"] = "fetching"
+    bytes: int = 0
+    done: int = 0
+    rate: int = 0
+    why: str = ""
+    code: int = 0
+    since: int = 0
+    version: str = ""
+    hook: HookState = ""
+
+    def answers_to(self, name: str) -> bool:
+        """Whether this entry is `name`, or the channel that programs find under `name`."""
+        main, _, channel = self.name.rpartition("@")
+        return name == self.name or (name == main and "/" not in channel and self.path.endswith(f"/{name}"))
+
+
+class Disk(Struct, frozen=True, kw_only=True):
+    """The disk that holds the models. Sizes are in bytes; `ours` counts each file of the models once."""
+
+    path: str
+    total: int
+    free: int
+    ours: int
+
+
+class Keeping(Struct, frozen=True, kw_only=True):
+    """The names that one machine keeps, and their disk.
+
+    Attributes:
+        private: the names of Hub models that are not known to be public.
+    """
+
+    kept: tuple[Kept, ...] = ()
+    disk: Disk | None = None
+    private: frozenset[str] = frozenset()
