@@ -5,7 +5,8 @@
     files = hub.files(repo, commit.id)              # path, size and oid of each
     hub.url(repo, commit.id, "config.json")         # an origin, with `hub.headers`
 
-The token goes to the Hub and nowhere else: not to the host that a redirect leads to, and into no error or log.
+The token goes to the Hub, and to huggingface.co if a mirror redirects there. It goes to no other target of a redirect,
+and into no error or log.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from megalfs.engine.net.web.http import (
     follow,
     shown_url,
 )
-from megalfs.engine.net.web.routes import LinkHeaders
+from megalfs.engine.net.web.routes import LinkHeaders, Route
 from megalfs.engine.net.web.webseed import LIMIT_S_MAX, wanted_pause_s
 from megalfs.errors import (
     IntegrityError,
@@ -53,6 +54,8 @@ INFO_BYTES_MAX = 64 << 20  # the answer about a revision names all its files
 SMALL_BYTES_MAX = 64 << 20  # huggingface.co limits files outside LFS to 10 MB
 FROM_CACHE = "cache"  # the `url` of a reply that was rebuilt from a cache
 FROM_CACHE_HEADER = "Megalfs-From-Cache"  # marks such a reply when a node sends it
+# Mirrors redirect here. huggingface_hub sends its token along, too.
+PUBLIC_HUBS = ("https://huggingface.co/", "https://huggingface.co:443/", "https://hf.co/")
 _NEXT = re.compile(r'<([^>]+)>; *rel="next"')
 
 
@@ -145,11 +148,21 @@ class Hub(Struct, frozen=True):
     @property
     def headers(self) -> dict[str, str]:
         """The headers that carry the token."""
-        return {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        return self._with_token()
+
+    def _with_token(self, *, pause_s_max: float | None = None, retry_s: float = 0.0) -> LinkHeaders:
+        def route(url: str) -> Route:
+            return Route(
+                dict(headers) if url.startswith(PUBLIC_HUBS) else {}
+            )  # a new login changes `headers`
+
+        token = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        headers = LinkHeaders(token, route=route, pause_s_max=pause_s_max, retry_s=retry_s)
+        return headers
 
     def pull_headers(self, *, retry_s: float = 0.0) -> LinkHeaders:
         """As `headers`, for a pull that has no client to pass a long pause on to. It waits itself."""
-        return LinkHeaders(self.headers, pause_s_max=LIMIT_S_MAX, retry_s=retry_s)
+        return self._with_token(pause_s_max=LIMIT_S_MAX, retry_s=retry_s)
 
     def commit(self, repo: HfRepo, revision: str) -> Commit:
         """Resolves a branch, tag or commit. It counts as public only if the Hub says so without a token."""
@@ -231,6 +244,7 @@ class Hub(Struct, frozen=True):
                 named = {name.lower(): value for name, value in reply.headers.items()}
                 return replace(reply, headers=named | {"x-repo-commit": commit})
             url, headers = follow(url, reply.header("Location"), headers)
+            headers = self.headers if url.startswith(PUBLIC_HUBS) else headers
         raise RemoteProtocolError(f"{self.url}{path} redirects more than {REDIRECTS_MAX} times")
 
     def quantized(self, repo: HfRepo, tag: str) -> Reply:
@@ -342,6 +356,8 @@ def _info_in(body: bytes, url: str) -> RepoInfo:
 
 
 def _leaves_host(redirect: Reply) -> bool:
+    if redirect.header("Location").startswith(PUBLIC_HUBS):
+        return False
     with suppress(ValueError):
         return urlsplit(redirect.header("Location")).netloc not in {"", urlsplit(redirect.url).netloc}
     return False

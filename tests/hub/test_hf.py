@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 import pytest
+from scripted_server import serving
 from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.engine.net import reach
+from megalfs.engine.net.web.webseed import Origin
 from megalfs.errors import (
     MegalfsError,
     NotAuthorisedError,
@@ -143,3 +146,29 @@ def test_where_clients_have_their_cache_and_token(tmp_path: Path) -> None:
     assert hf_token({"HF_HOME": "/nowhere"}) == ""
     assert HfCache.of({"HOME": "/h"}).directory == Path("/h/.cache/huggingface/hub")
     assert HfCache.of({"HOME": "/h", "HF_HUB_CACHE": "/c"}).directory == Path("/c")
+
+
+@pytest.mark.parametrize("is_public_hub", [True, False])
+def test_the_token_follows_a_mirrors_redirect_only_to_the_public_hub(upstream, monkeypatch, is_public_hub):
+    """As `_is_same_or_hub_host` in utils/_http.py of huggingface_hub 2.9."""
+
+    class Mirror(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(308)
+            self.send_header("Location", upstream.url + self.path)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        do_HEAD = do_GET  # noqa: N815 - a name of the standard library
+
+    monkeypatch.setattr("megalfs.hub.client.PUBLIC_HUBS", (f"{upstream.url}/",) * is_public_hub)
+    own = HfRepo("models", "acme/own")
+    commit = Hub(upstream.url, OWNER).commit(own, "main").id
+    with serving(Mirror) as url:
+        hub = Hub(url, OWNER)
+        origin = Origin(hub.url_of(own, commit, "config.json"), proxies={}, headers=hub.pull_headers())
+        path = own.file_path(commit, "config.json")
+        with closing(origin):
+            for ask in (lambda: hub.commit(own, "main"), lambda: hub.head(path), origin.size):
+                with nullcontext() if is_public_hub else pytest.raises(NotAuthorisedError):
+                    assert ask()

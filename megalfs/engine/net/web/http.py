@@ -32,6 +32,7 @@ from megalfs.engine.net.sockets import bytes_waiting, send_at_once, wait_for_byt
 from megalfs.engine.net.tls_socket import RECEIVE_BYTES, TlsSocket, system_context
 from megalfs.engine.net.web.idle import idle
 from megalfs.engine.net.web.proxy import Proxy
+from megalfs.engine.net.web.routes import LinkHeaders, usual_route
 from megalfs.engine.protocol.relaying import split_relayed
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import (
@@ -443,7 +444,7 @@ class HttpClient(Struct, frozen=True):
     def _exchange(
         self, method: str, url: str, *, bytes_max: int, headers: Mapping[str, str], body: bytes | None
     ) -> Reply:
-        sent = headers
+        sent, route = headers, headers.route if isinstance(headers, LinkHeaders) else usual_route
         for _ in range(REDIRECTS_MAX + 1):
             connection = HttpConnection(
                 parse_url(url), proxies=self.proxies, timeout_s=self.timeout_s, private=self.private
@@ -452,7 +453,7 @@ class HttpClient(Struct, frozen=True):
             deadline.daemon = True
             deadline.start()
             try:
-                response = connection.request(method, url, headers=sent, body=body)
+                response = connection.request(method, url, headers={**route(url).headers, **sent}, body=body)
                 deadline.cancel()
                 is_redirect = response.status in {301, 302, 303, 307, 308}
                 if is_redirect and method == "GET" and self.private is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
@@ -51,6 +52,7 @@ class JsonRpc:
         self.name = f"the {kind} node at {parse_url(url).netloc}"
         self._url, self._headers = url, headers
         self._http = HttpClient(proxies=proxies, timeout_s=ANSWER_S_MAX)
+        self._takes_batches = True
         reach.name([url])
 
     def call(self, shape: type[Shape], method: str, *params: object) -> Shape:
@@ -63,18 +65,32 @@ class JsonRpc:
         return self.call_each(shape, method, [params])[0]
 
     def call_each(self, shape: type[Shape], method: str, params: Sequence[Sequence[object]]) -> list[Shape]:
-        """Calls one method with each list of parameters, in batches."""
+        """Calls one method with each list of parameters, in batches if the node takes them."""
+        results: list[Shape] = []
+        for start in range(0, len(params), BATCH_CALLS_MAX):
+            batch = params[start : start + BATCH_CALLS_MAX]
+            if self._takes_batches and len(batch) > 1:
+                # Providers limit the size of a batch, and each has its own error for that.
+                with suppress(OriginRefusedError, RemoteProtocolError):
+                    results += self._call_together(shape, method, batch)
+                    continue
+            results += [self._call_together(shape, method, [each])[0] for each in batch]
+            self._takes_batches &= len(batch) == 1
+        return results
+
+    def _call_together(
+        self, shape: type[Shape], method: str, params: Sequence[Sequence[object]]
+    ) -> list[Shape]:
         calls = [
             {"jsonrpc": "2.0", "id": index, "method": method, "params": each}
             for index, each in enumerate(params)
         ]
         results: dict[int | None, Shape] = {}
         try:
-            for start in range(0, len(calls), BATCH_CALLS_MAX):
-                for reply in self._post(calls[start : start + BATCH_CALLS_MAX]):
-                    if reply.error is not None:
-                        raise RpcError(self.name, reply.error.code, reply.error.message)
-                    results[reply.id] = msgspec.json.decode(reply.result, type=shape)
+            for reply in self._post(calls):
+                if reply.error is not None:
+                    raise RpcError(self.name, reply.error.code, reply.error.message)
+                results[reply.id] = msgspec.json.decode(reply.result, type=shape)
             return [results[index] for index in range(len(calls))]
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, KeyError) as error:
             raise RemoteProtocolError(f"{self.name} gave a malformed answer to {method}: {error}") from error

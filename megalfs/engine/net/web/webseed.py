@@ -6,7 +6,7 @@ server refuses, it ignores Range (usable for the whole file only), the file chan
 is unavailable or limits the rate.
 
 Three kinds of recovery cost nothing. A connection that breaks after delivering data is resumed, since some servers
-close every connection after a megabyte. A redirect's target is cached only until it refuses, since signed URLs expire.
+close every connection after a megabyte. A redirect's target is cached only until it fails, since signed URLs expire.
 An expired link is renewed if its `LinkHeaders` have a `renew` function.
 """
 
@@ -64,7 +64,7 @@ GROWING_LANES = 4  # one node reads for all, and the origin may limit the rate p
 RESUME_BYTES_MIN = 4 << 10  # a connection that broke after fewer bytes is not resumed at once
 ANSWER_BYTES_MAX = 50_000_000_000  # CloudFront, the Hub's CDN, answers 400 to a request for more
 PART_BYTES = 1 << 30  # the length of the ranges in which a larger file is read
-EXPIRED = frozenset({400, 401, 403, 404, 410})  # the statuses of an expired signed URL
+EXPIRED = frozenset({400, 401, 403, 404, 410, 618})  # the statuses of an expired signed URL; 618 is GitHub's
 # Other connections may have used up a new link, so retry. A link that always fails will not recover.
 RENEWALS_MAX = 4
 BUSY_MAX = 3  # how often one request obeys Retry-After
@@ -255,7 +255,8 @@ class Origin:
         An answer with status 206 may end earlier: see `part_bytes`.
         """
         last = ""
-        if total is not None and total > max(offset, ANSWER_BYTES_MAX):
+        # Azure Blob Storage ignores a range without an end if the request names no API version.
+        if total is not None and offset < total and (offset or total > ANSWER_BYTES_MAX):
             last = str(offset + part_bytes(total - offset, total) - 1)
         is_range = bool(offset or last)
         response = self._open({"Range": f"bytes={offset}-{last}"} if is_range else {})
@@ -417,11 +418,11 @@ class Origin:
         return response
 
     def _follow(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:
-        """Sends the request to the last redirect's target. If that refuses, falls back to the original URL."""
+        """Sends the request to the last redirect's target. If that fails, falls back to the original URL."""
         if self._goal is not None:
             goal, self._goal = self._goal, None
             response = self._walk(*goal, headers)
-            if response.status not in EXPIRED:
+            if response.status < 400 or response.status in {416, 429, 503}:  # a new URL would fare no better
                 return response
             self.close()
         response = self._walk(signed(self._at), self._headers, headers)
@@ -450,7 +451,7 @@ class Origin:
             response = self._connection.request("GET", url, headers={**route.headers, **own, **headers})
             self.readers = tuple(response.headers.get(READERS_HEADER, "").split())
             if response.status not in {301, 302, 303, 307, 308} or self._private is not None:
-                self._goal = None if url == self._at else (url, own)
+                self._goal = None if url == self._at or response.status >= 400 else (url, own)
                 return response
             url, own = follow(url, response.headers.get("Location", ""), own)
             self._connection.skip_body()

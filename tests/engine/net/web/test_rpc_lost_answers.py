@@ -7,6 +7,7 @@ import json
 import pytest
 
 from megalfs.engine.net.web.http import HttpClient, Reply
+from megalfs.engine.net.web.json_rpc import JsonRpc, RpcError
 from megalfs.errors import TemporaryError
 from megalfs.git.mango.ethereum_rpc import EthereumNode
 
@@ -54,3 +55,26 @@ def test_an_error_page_does_not_end_the_wait(
     monkeypatch.setattr(HttpClient, "send", send)
     node = EthereumNode("http://127.0.0.1:1", {}, fee_wei_max=1, say=print)
     assert node.transact(b"\1" * 32, "", b"").gas == 7
+
+
+TOO_MANY = {"id": None, "error": {"code": -32014, "message": "too many RPC calls in batch request"}}
+
+
+@pytest.mark.parametrize(("status", "refusal"), [(200, TOO_MANY), (200, [TOO_MANY]), (413, ""), (200, [])])
+def test_calls_go_singly_after_a_refused_batch(monkeypatch: pytest.MonkeyPatch, status: int, refusal) -> None:
+    """mainnet.optimism.io takes 10 calls a batch (issue 340 of ethereum-optimism/docs)."""
+    batches = []
+
+    def send(_client: HttpClient, _method: str, url: str, body: bytes, **_: object) -> Reply:
+        if isinstance(call := json.loads(body), list):
+            batches.append(len(call))
+            return Reply(status, {}, json.dumps(refusal).encode(), url)
+        answer = {"result": call["params"][0]} if call["params"] else {"error": {"message": "reverted"}}
+        return Reply(200, {}, json.dumps({"id": call["id"], **answer}).encode(), url)
+
+    monkeypatch.setattr(HttpClient, "send", send)
+    rpc = JsonRpc("Ethereum", "http://127.0.0.1:1", {})
+    with pytest.raises(RpcError, match="reverted"):
+        rpc.call_each(int, "eth_call", [[1], []])
+    assert rpc.call_each(int, "eth_call", [[number] for number in range(120)]) == list(range(120))
+    assert batches == [2, 50]

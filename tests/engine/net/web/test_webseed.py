@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing, suppress
+from http.server import BaseHTTPRequestHandler
 
 import pytest
 from adversaries import Origin as Server
 from adversaries import plain_origin
+from scripted_server import serving
 
 from megalfs.engine.net import reach
 from megalfs.engine.net.web.webseed import Origin
@@ -89,3 +92,32 @@ def test_a_rate_limit_is_final_after_long_pauses(server: Server, monkeypatch, pa
     with pytest.raises(OriginRefusedError) as caught:
         origin.size()
     assert (caught.value.is_retryable, caught.value.exit_code) == (is_retryable, 11)
+
+
+@pytest.mark.parametrize("status", [403, 618, 500, 498, 503])
+def test_a_redirect_is_forgotten_after_any_failure(status: int) -> None:
+    """The signed URL of a release asset on GitHub expires with "618 jwt:expired"."""
+    asked: list[str] = []
+
+    class Forge(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(302 if self.path == "/model" else status if self.path in asked else 200)
+            self.send_header("Location", f"/signed/{len(asked)}")
+            self.send_header("Content-Length", "0")
+            asked.append(self.path)
+            self.end_headers()
+
+    with serving(Forge) as url, closing(Origin(f"{url}/model", proxies={})) as origin:
+        assert origin.size() == 0
+        if status == 503:  # a busy server gets no second request at once
+            with suppress(MegalfsError):
+                origin.size()
+        assert origin.size() == 0
+    assert asked == ["/model", "/signed/0", "/signed/0", "/model", "/signed/3"]
+
+
+def test_a_resumed_stream_names_the_end_of_its_range(server: Server) -> None:
+    """Azure's "Specifying the range header for Blob service operations": open ranges need API version 2011-08-18."""
+    with closing(Origin(server.url("/model"), proxies={})) as origin:
+        assert b"".join(block for _, block in origin.stream(1000, len(CONTENT))) == CONTENT[1000:]
+    assert [each.range for each in server.asked] == [f"bytes=1000-{len(CONTENT) - 1}"]
