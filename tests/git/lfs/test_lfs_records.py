@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
 import subprocess
 from hashlib import sha256
 from pathlib import Path
@@ -16,6 +18,8 @@ from nodes import running, url
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net import reach
 from megalfs.engine.publish.ingest import publish
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
 from megalfs.errors import BusyError
 from megalfs.git.lfs.client.client import LfsClient, UploadTarget
 from megalfs.git.lfs.objects import object_path
@@ -114,3 +118,38 @@ def test_an_unfinished_download_is_not_called_damaged(
         path.write_bytes(bytes(len(DATA)))
         restarted.recheck(restarted.withdraw())
         assert "damaged" in caplog.text
+
+
+def host_of(directory: Path, letter: str) -> Store:
+    root = Root.open(
+        directory / "root", create=True, machine=letter * 32, is_network=True, local_base=directory / letter
+    )
+    return Store(root)
+
+
+def test_each_host_of_a_shared_root_lists_its_own_unsynced_objects(tmp_path: Path) -> None:
+    other = Oid(bytes(32))
+    with host_of(tmp_path, "a") as one, host_of(tmp_path, "b") as two:
+        Unsynced(one, tmp_path).add(OID, tmp_path / "one")
+        Unsynced(two, tmp_path).add(other, tmp_path / "two")
+        restarted = Unsynced(two, tmp_path)
+        assert restarted.withdraw() == [other]
+        restarted.recheck([other])
+        assert Unsynced(one, tmp_path).withdraw() == [OID]
+
+
+def test_every_host_reads_the_common_list_of_an_older_release_once(tmp_path: Path) -> None:
+    (path := tmp_path / "object").write_bytes(DATA)
+    (common := tmp_path / "unsynced.json").write_text(json.dumps({str(OID): str(path)}))
+    os.utime(common, (1, 1))
+    for letter in "ab":
+        with host_of(tmp_path, letter) as store:
+            publish(store, path)
+            unsynced = Unsynced(store, tmp_path)
+            assert (unsynced.withdraw(), store.at(path)) == ([OID], None)
+            unsynced.add(other := Oid(bytes(32)), tmp_path / "other")
+            unsynced = Unsynced(store, tmp_path)  # the node was killed before it had hashed the object
+            assert unsynced.withdraw() == [OID, other]
+            unsynced.recheck([OID, other])
+            assert store.at(path) is not None
+            assert Unsynced(store, tmp_path).withdraw() == []

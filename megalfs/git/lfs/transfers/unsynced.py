@@ -3,6 +3,8 @@
 Syncing a gigabyte takes as long as its transfer, and git-lfs can hash and copy the object meanwhile. So a large object
 is handed over first and synced later. A list, written first, names the objects that a power cut could damage. A node
 that finds the list at its start hashes those files again before it serves them.
+
+Each host of a shared root has its own list. Older releases write one for all hosts, which is only read here.
 """
 
 from __future__ import annotations
@@ -28,11 +30,15 @@ LIST_FILE = "unsynced.json"
 
 
 class Unsynced:
-    """The list of one root, and its objects. Methods block, and may be called from any thread."""
+    """The list of one host, and its objects. Methods block, and may be called from any thread."""
 
     def __init__(self, store: Store, directory: Path) -> None:
         self._store = store
-        self._path = directory / LIST_FILE
+        self._common = directory / LIST_FILE
+        self._path = (
+            directory / f"unsynced-{store.root.machine}.json" if store.root.is_shared else self._common
+        )
+        self._withdrawn: dict[str, str] = {}  # they stay on the list until `recheck` has hashed them
         self._lock = threading.Lock()
         self._paths: dict[str, str] = {}
         self._pulls: Counter[Oid] = Counter()
@@ -62,13 +68,15 @@ class Unsynced:
 
     def withdraw(self) -> list[Oid]:
         """Stops offering the objects that an earlier node left on the list, and returns them for `recheck`."""
-        found = []
-        with optional_file(self._path), suppress(ValueError, UsageError):
-            for name, path in json.loads(self._path.read_bytes()).items():
-                oid = Oid.parse(name)
-                self._store.withdraw(oid, Path(path))
-                found.append(oid)
-        return found
+        lists = [self._path]
+        if _written_at(self._common) >= _written_at(self._path):  # else this host has read it before
+            lists.append(self._common)
+        for listed in dict.fromkeys(lists):
+            with optional_file(listed), suppress(ValueError, UsageError):
+                for name, path in json.loads(listed.read_bytes()).items():
+                    self._store.withdraw(Oid.parse(name), Path(path))
+                    self._withdrawn[name] = path
+        return list(map(Oid.parse, self._withdrawn))
 
     def recheck(self, oids: list[Oid]) -> None:
         """Hashes the objects that `withdraw` returned. Intact ones are offered again, and the rest are forgotten."""
@@ -77,7 +85,14 @@ class Unsynced:
             if self._store.find(oid) is not None and not self._store.recheck(oid):
                 log.warning("%s was damaged when this machine went down, and is no longer served", oid)
         with self._lock:
+            self._withdrawn.clear()
             self._write()
 
     def _write(self) -> None:
-        write_atomic(self._path, json.dumps(self._paths).encode(), durable=True)
+        write_atomic(self._path, json.dumps(self._withdrawn | self._paths).encode(), durable=True)
+
+
+def _written_at(path: Path) -> int:
+    with suppress(OSError):
+        return path.stat().st_mtime_ns
+    return 0
