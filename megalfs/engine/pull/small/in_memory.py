@@ -25,6 +25,7 @@ from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.pull.blob.offers import node_url
 from megalfs.engine.pull.blob.sources import BlobSources
 from megalfs.engine.pull.core.ranking import PeerAnswer
+from megalfs.engine.pull.small.quick_offers import await_holders, offering
 from megalfs.errors import IntegrityError, MegalfsError, TemporaryError
 
 if TYPE_CHECKING:
@@ -96,13 +97,13 @@ class MemoryPull:
         changed = asyncio.Event()
         sources = BlobSources(self._node, request, changed.set)
         sources.start(opens_sessions=False)
+
+        def patience_s() -> float:
+            must_wait = sources.is_asking and not request.located.origins
+            return sources.patience_s() or (PEERS_S_MAX if must_wait else 0.0)
+
         try:
-            while not sources.offers.offers():
-                left_s = sources.patience_s()
-                if not (left_s or (sources.is_asking and not request.located.origins)):
-                    break
-                await wait_at_most(left_s or PEERS_S_MAX, changed)
-                changed.clear()
+            await await_holders(lambda: offering(sources.offers), changed, patience_s)
             return sources.offers.answers()
         finally:
             await sources.close()
@@ -162,12 +163,13 @@ class MemoryPull:
 
 
 class WriteQueue(Generic[T]):
-    """Passes files to `write` in groups. Each file first waits for `WRITE_DELAY_S`. Owned by the event loop."""
+    """Passes files to `write` in groups. Each file first waits for `delay_s`. Owned by the event loop."""
 
-    def __init__(self, write: Callable[[list[T]], Awaitable[None]]) -> None:
+    def __init__(self, write: Callable[[list[T]], Awaitable[None]], *, delay_s: float | None = None) -> None:
         self._write = write
+        self._delay_s = delay_s
         self._waiting: list[tuple[T, int]] = []
-        self._unwritten_bytes = 0
+        self.unwritten_bytes = 0
         self._is_writing = False
         self._is_urgent = asyncio.Event()
         self._tasks = Tasks()
@@ -175,30 +177,32 @@ class WriteQueue(Generic[T]):
     @property
     def is_full(self) -> bool:
         """Whether the disk lags so far behind that no more files should be fetched."""
-        return self._unwritten_bytes >= UNWRITTEN_BYTES_MAX
+        return self.unwritten_bytes >= UNWRITTEN_BYTES_MAX
 
     def put(self, file: T, size: int) -> None:
         """Queues a file of `size` bytes."""
         self._waiting.append((file, size))
-        self._unwritten_bytes += size
+        self.unwritten_bytes += size
         if not self._is_writing:
             self._is_writing = True
             self._is_urgent.clear()
             self._tasks.start(self._run())
 
-    async def flush(self) -> None:
-        """Writes the queued files without a delay. Cancelling this call does not stop that."""
+    async def flush(self, *, after_s: float = 0.0) -> None:
+        """Writes the queued files after at most `after_s`. Cancelling this call does not stop the writing."""
+        if after_s:
+            await wait_at_most(after_s, self._is_urgent)
         self._is_urgent.set()
         await asyncio.shield(self._tasks.join())
 
     async def _run(self) -> None:
         try:
             while count := len(self._waiting):
-                await wait_at_most(WRITE_DELAY_S, self._is_urgent)
+                await wait_at_most(self._delay_s or WRITE_DELAY_S, self._is_urgent)
                 group, self._waiting = self._waiting[:count], self._waiting[count:]
                 try:
                     await self._write([file for file, _ in group])
                 finally:
-                    self._unwritten_bytes -= sum(size for _, size in group)
+                    self.unwritten_bytes -= sum(size for _, size in group)
         finally:
             self._is_writing = False

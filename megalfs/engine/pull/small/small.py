@@ -5,7 +5,6 @@ Blobs that no peer had are left to the ordinary pull of single files, which can 
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -15,16 +14,15 @@ from typing import TYPE_CHECKING
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net import socks
-from megalfs.engine.net.tasks import run_all, to_the_end, wait_at_most
+from megalfs.engine.net.tasks import run_all, to_the_end
 from megalfs.engine.net.threads import look_at
 from megalfs.engine.protocol.bulk import ANSWER_BYTES_MAX, OIDS_MAX
 from megalfs.engine.protocol.tally import Fetched, Tally
-from megalfs.engine.pull.blob.offers import Offers
-from megalfs.engine.pull.core.ranking import PeerAnswer
 from megalfs.engine.pull.lost_origins import LostOrigins
 from megalfs.engine.pull.small.bulk import CONNECTIONS_MAX, BulkPull, BulkTarget, record_or_warn
 from megalfs.engine.pull.small.in_memory import FILES_MIN, MemoryPull, WriteQueue
 from megalfs.engine.pull.small.local_group import LocalGroup
+from megalfs.engine.pull.small.quick_offers import holders_among, promising
 from megalfs.engine.store.batches import batches
 from megalfs.engine.writing.write_group import NewFile, write_group
 from megalfs.errors import MegalfsError
@@ -41,7 +39,6 @@ if TYPE_CHECKING:
 # Other leechers would only delay a pull of two requests.
 REFERRED_FILES_MIN, REFERRED_BYTES_MIN = 2 * OIDS_MAX, 2 * ANSWER_BYTES_MAX
 HOLDER_S, MORE_HOLDERS_S = 2.0, 0.25  # the waits for the first offer among many peers, and for further ones
-_HOLDING = PeerAnswer.OFFERS, PeerAnswer.NOT_YET
 RUNS_MIN = 64
 BESIDE_ORIGIN_S = 0.5  # how long a lost peer is retried if an origin has the files too
 
@@ -211,22 +208,8 @@ class SmallJobs:
         return lambda oid: list(map(target, by_oid[oid]))
 
 
-async def _holders(node: PeerNode, peers: Sequence[HostPort], oid: Oid) -> set[HostPort]:
-    """The peers that soon offer a blob."""
-    changed, loop = asyncio.Event(), asyncio.get_running_loop()
-    # The bulk answers have the access lists too.
-    offers = Offers(oid, node.calls, changed=changed.set, restricted=lambda *_: asyncio.sleep(0))
-    offers.add(peers)
-    holders, until = set(), loop.time() + HOLDER_S
-    try:
-        while PeerAnswer.ASKING in offers.answers().values() and loop.time() < until:
-            await wait_at_most(until - loop.time(), changed)
-            changed.clear()
-            holders = {peer for peer, answer in offers.answers().items() if answer in _HOLDING}
-            until = min(until, loop.time() + MORE_HOLDERS_S) if holders else until
-    finally:
-        await offers.close()
-    return holders
+async def _holders(node: PeerNode, peers: Sequence[HostPort], oid: Oid) -> list[HostPort]:
+    return await holders_among(node, peers, oid, promising, search_s_max=HOLDER_S, more_s=MORE_HOLDERS_S)
 
 
 def _shuffled(sizes: Mapping[Oid, int], rng: Random) -> dict[Oid, int]:

@@ -23,11 +23,11 @@ from msgspec import Struct
 
 from megalfs.engine.disk.files import SYNCED_SINGLY_MAX, call_libc, sync_or_remove, write_all
 from megalfs.engine.disk.stamp import ChangedError
-from megalfs.engine.net.tasks import Tasks, wait_at_most
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.protocol.link import S3_SCHEME
 from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.publish.ingest import publish, publish_many
+from megalfs.engine.pull.small.in_memory import WriteQueue
 from megalfs.errors import BusyError, IntegrityError, MegalfsError
 from megalfs.git.lfs.client.client import OBJECTS_PER_REQUEST
 from megalfs.git.lfs.client.origins import OverdueServers
@@ -77,10 +77,8 @@ class WholeDownloads:
         self._client = client
         self._requests = asyncio.Semaphore(REQUESTS_AT_ONCE)
         self._overdue = OverdueServers(client)
-        self._tasks = Tasks()
-        self._unrecorded: list[_Wanted] = []
+        self._unrecorded = WriteQueue(self._record, delay_s=RECORD_AFTER_S)
         self._were_wrong: set[Oid] = set()  # the next download proves them
-        self._is_due = asyncio.Event()
         self._next_start = 0.0
 
     async def fetch(
@@ -157,14 +155,12 @@ class WholeDownloads:
     async def ended(self) -> None:
         """As `record`, after git has had time for the work tree. Recording would take its CPU and disk."""
         self._overdue.clear()
-        size = sum(each.size for each in self._unrecorded)
-        await wait_at_most(min(size / CHECKOUT_BYTES_PER_S, RECORD_AFTER_S), self._is_due)
-        await self.record()
+        checkout_s = self._unrecorded.unwritten_bytes / CHECKOUT_BYTES_PER_S
+        await self._unrecorded.flush(after_s=min(checkout_s, RECORD_AFTER_S))
 
     async def record(self) -> None:
         """Returns when the store knows every file that has been written, or has found its index busy."""
-        self._is_due.set()
-        await asyncio.shield(self._tasks.join())
+        await self._unrecorded.flush()
 
     async def _find(
         self, server: str, sizes: Mapping[Oid, int], use: Callable[[tuple[Oid, Action]], Awaitable[None]]
@@ -201,10 +197,8 @@ class WholeDownloads:
         return True
 
     def _enqueue(self, written: Sequence[_Wanted]) -> None:
-        if not self._unrecorded:
-            self._is_due.clear()
-            self._tasks.start(self._record_later())
-        self._unrecorded.extend(written)
+        for each in written:
+            self._unrecorded.put(each, each.size)
 
     async def _wait_for_turn(self, size: int) -> None:
         now = asyncio.get_running_loop().time()
@@ -212,15 +206,13 @@ class WholeDownloads:
         self._next_start = start + size / START_BYTES_PER_S
         await asyncio.sleep(start - now)
 
-    async def _record_later(self) -> None:
-        await wait_at_most(RECORD_AFTER_S, self._is_due)
-        written, self._unrecorded = self._unrecorded, []
+    async def _record(self, written: list[_Wanted]) -> None:
         try:
             await asyncio.to_thread(self._publish, written)
         except BusyError as error:
             log.info("%s", error)
             if not self._node.is_draining:
-                self._enqueue(written)
+                asyncio.get_running_loop().call_soon(self._enqueue, written)  # `record` need not wait for it
         self._node.announcer.wake()
 
     def _publish(self, written: Sequence[_Wanted]) -> None:
