@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import json
 import os
 import re
 import socket
@@ -434,12 +433,6 @@ class HttpClient(Struct, frozen=True):
     ) -> Reply:
         """Sends a request with any method. Only a GET follows redirects."""
         return self._exchange(method, url, bytes_max=bytes_max, headers=headers, body=body)
-
-    def post_json(self, url: str, value: object, *, headers: Mapping[str, str] | None = None) -> Reply:
-        """Posts JSON; the answer is bounded like `get`'s."""
-        body = json.dumps(value, separators=(",", ":")).encode()
-        sent = {"Content-Type": "application/json", **(headers or {})}
-        return self.post(url, body, headers=sent)
 
     def _exchange(
         self, method: str, url: str, *, bytes_max: int, headers: Mapping[str, str], body: bytes | None
