@@ -28,6 +28,7 @@ import msgspec
 from aiohttp import web
 
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.node.http.bodies import Body
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.client.logins import REFUSED
@@ -35,7 +36,7 @@ from megalfs.git.lfs.git_user import GIT_USER
 from megalfs.git.lfs.objects import Intake, Objects
 from megalfs.git.lfs.prune import Elsewhere, Prune, PruneRequest
 from megalfs.git.lfs.remote import DirectLinks, Remotes
-from megalfs.git.lfs.server.server import LINES_TYPE, LfsServer, line_of, read_body
+from megalfs.git.lfs.server.server import LINES_TYPE, LfsServer, line_of, read_shaped
 from megalfs.git.lfs.setup import clone_settings, settle_clone, watch_locks
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.trackers import RepositoryTrackers
@@ -45,8 +46,6 @@ from megalfs.git.lfs.transfers.uploads import LfsUploads
 from megalfs.git.repos.table import Repos
 
 if TYPE_CHECKING:
-    from aiohttp import StreamReader
-
     from megalfs.engine.node.node import PeerNode, ServiceFactory
     from megalfs.git.lfs.remote import Links
 
@@ -123,7 +122,7 @@ class LfsService:
         self._agents[task] = ""
         _AGENT.set(response)
         try:
-            async for line in _lines(request.content):
+            async for line in _lines(Body.of_user(request, may_pause=True)):
                 question = msgspec.json.decode(line, type=dict)
                 self._agents[task] = str(question.get("session"))
                 self.asked += 1
@@ -278,17 +277,17 @@ class LfsService:
 
     async def _body(self, request: web.Request) -> dict[str, object]:
         self._check_local(request)
-        return await read_body(request, dict)
+        return await read_shaped(request, dict)
 
     def _check_local(self, request: web.Request) -> None:
         if not self._node.guard.is_local(request):
             raise web.HTTPUnauthorized(text="megalfs: only for this user's programs\n")
 
 
-async def _lines(content: StreamReader) -> AsyncIterator[bytes]:
+async def _lines(body: Body) -> AsyncIterator[bytes]:
     """Yields lines of up to `LINE_BYTES_MAX` as they arrive."""
     received = b""
-    async for block in content.iter_any():
+    async for block in body.blocks():
         *lines, received = (received + block).split(b"\n")
         for line in lines:
             yield line

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from megalfs.engine.net.threads import Turns, for_asker
+from megalfs.engine.node.http.bodies import Body, BodyTooLargeError
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
 from megalfs.git.gitcmd import end_git, start_git
 from megalfs.git.repos.core.refs import parse_commit
@@ -129,10 +130,10 @@ class SmartHttp:
         repo = await for_asker(self._repo, request)
         place = str(await for_asker(place_to_clone, Path(repo.path)))
         words = ("upload-pack", "--strict", "--stateless-rpc", place)
-        blocks: AsyncIterator[bytes] = request.content.iter_chunked(BLOCK_BYTES)
+        blocks = Body(request, bytes_max=REQUEST_BYTES_MAX, within_s=REQUEST_S_MAX).blocks()
         if request.headers.get("Content-Encoding", "") in {"gzip", "x-gzip"}:
             blocks = _unpacked(blocks)
-        body = only_shown(_limited(blocks), partial(self._objects.hidden, repo))
+        body = only_shown(blocks, partial(self._objects.hidden, repo))
         begin = b""
         async with contextlib.AsyncExitStack() as stack:
             async for block in body:  # read before taking a slot, so that a slow client blocks no other
@@ -221,30 +222,20 @@ async def _joined(begin: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[byt
 async def _unpacked(blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Decompresses gzip into blocks no larger than those of an uncompressed request."""
     gzip = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
+    size = 0
     async for block in blocks:
         while block:
             try:
-                yield gzip.decompress(block, BLOCK_BYTES)
+                unpacked = gzip.decompress(block, BLOCK_BYTES)
             except zlib.error as error:
                 raise UsageError(f"invalid gzip: {error}") from error
+            if gzip.unused_data:  # zlib would keep all of it
+                raise UsageError("invalid gzip: it has bytes after its end")
+            size += len(unpacked)
+            if size > REQUEST_BYTES_MAX:
+                raise BodyTooLargeError(f"the request unpacks to more than {REQUEST_BYTES_MAX} bytes")
+            yield unpacked
             block = gzip.unconsumed_tail
-
-
-async def _limited(blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Limits a request's size and duration. An endless request would hold a slot for ever."""
-    size, end = 0, asyncio.get_running_loop().time() + REQUEST_S_MAX
-    while True:
-        try:
-            async with asyncio.timeout_at(end):
-                block = await anext(blocks, None)
-        except TimeoutError as error:
-            raise UsageError("the request timed out") from error
-        if block is None:
-            return
-        size += len(block)
-        if size > REQUEST_BYTES_MAX:
-            raise UsageError("the request is too large")
-        yield block
 
 
 def _limit(text: str) -> int:

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from megalfs.engine.net.threads import in_daemon_thread, start_daemon
 from megalfs.engine.net.web.http import READ_BYTES, HttpConnection, Reply, parse_url
+from megalfs.engine.node.http.bodies import read_body
 from megalfs.engine.node.http.requests import route_of
 from megalfs.hub.client import Hub, next_page
 
@@ -48,7 +49,7 @@ _HEADERS = ("x-", "etag", "link", "ratelimit", "retry-after")
 async def forward(request: web.Request, hub: Hub) -> web.Response:
     """Sends a request to the Hub once, and returns its answer or refusal."""
     is_file, path = route_of(request).startswith("/buckets/"), request.rel_url.raw_path_qs
-    body, kind = await request.read(), request.headers.get("Content-Type", "")
+    body, kind = await read_body(request), request.headers.get("Content-Type", "")
     reply = await in_daemon_thread(hub.forward, "HEAD" if is_file else request.method, path, body, kind)
     return _response(request, hub, reply, is_file=is_file)
 

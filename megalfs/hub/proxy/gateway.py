@@ -26,8 +26,9 @@ from megalfs.engine.disk.files import write_atomic
 from megalfs.engine.net import reach
 from megalfs.engine.net.threads import for_asker, in_daemon_thread
 from megalfs.engine.net.web.webseed import OriginLimitError
+from megalfs.engine.node.http.bodies import read_body
 from megalfs.engine.node.http.callers import hides_its_page, is_from_here, may_steer, uid_of
-from megalfs.engine.node.http.requests import route_of, status_of
+from megalfs.engine.node.http.requests import is_stranger, route_of, status_of
 from megalfs.engine.node.http.sending import range_of, send_range
 from megalfs.engine.node.http.signs_of_life import send_sign_of_life, signs_of_life
 from megalfs.engine.protocol.pathrules import escape_for_terminal
@@ -198,6 +199,8 @@ class HubGateway:
 
         async def answer(request: web.Request) -> web.StreamResponse:
             response = await respond(request)
+            if response.status >= 400 and may_steer(request):
+                is_stranger.set(False)  # the user can mend a full disk or a cache's permissions
             if response.status >= 400 and keeps_all_bytes(request):
                 return web.Response(status=response.status, headers=response.headers)
             return response
@@ -354,7 +357,7 @@ class HubGateway:
     async def _question(self, request: web.Request) -> web.StreamResponse:
         if request.method != "POST" or "/paths-info/" not in request.path:
             return _refusal(501, "megalfs only reads from the Hub: unset HF_ENDPOINT to write to it")
-        path, body = request.rel_url.raw_path_qs, await request.read()
+        path, body = request.rel_url.raw_path_qs, await read_body(request)
         kind = request.headers.get("Content-Type", "")
         return _answer(request, self._url, await in_daemon_thread(self._hub(request).post, path, body, kind))
 

@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 
 from megalfs.engine.node.control import OPTIONS_PATH, UNPUBLISHED_PATH, SeedOptions
+from megalfs.engine.node.http.requests import read_json
 from megalfs.engine.node.reload import apply
 from megalfs.engine.node.tracker_check import tracker_warnings
 from megalfs.errors import NotAuthorisedError, UsageError
@@ -27,7 +28,7 @@ def control_routes(node: PeerNode) -> list[web.RouteDef]:
     async def take_options(request: web.Request) -> web.Response:
         check(request)
         try:
-            options = msgspec.json.decode(await request.read(), type=SeedOptions)
+            options = msgspec.convert(await read_json(request), SeedOptions)
         except msgspec.MsgspecError as error:
             raise UsageError(f"malformed options: {error}") from error
         if conflicts := options.conflicts(node.settings):

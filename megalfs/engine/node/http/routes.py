@@ -25,9 +25,10 @@ from megalfs.engine.net.threads import for_asker
 from megalfs.engine.net.web.bulk import BULK_PATH
 from megalfs.engine.net.web.webseed import READERS_HEADER
 from megalfs.engine.node.http import status as node_status
+from megalfs.engine.node.http.bodies import read_body
 from megalfs.engine.node.http.callers import host_for
 from megalfs.engine.node.http.control_routes import control_routes
-from megalfs.engine.node.http.requests import Handler, checked, route_of, send_blocks
+from megalfs.engine.node.http.requests import Handler, checked, route_of, send_blocks, told
 from megalfs.engine.node.http.sending import holding_of, range_of, send_range
 from megalfs.engine.node.http.signs_of_life import end_signs_of_life
 from megalfs.engine.protocol.bitfield import Bitfield
@@ -100,7 +101,6 @@ def read_blobs(
 
 
 MANIFEST_TYPE = "application/vnd.megalfs.manifest"
-ANNOUNCE_BYTES_MAX = 4 << 20
 _SHORT = re.compile(r"[0-9a-fA-F]{12,63}\Z")  # enough digits that a file cannot be guessed
 
 
@@ -138,9 +138,7 @@ def readers_header(node: PeerNode, *oids: Oid) -> dict[str, str]:
 def make_app(node: PeerNode) -> web.Application:
     """The application of one node."""
     routes = Routes(node)
-    app = web.Application(
-        middlewares=[checked(node.guard), for_readers(node)], client_max_size=ANNOUNCE_BYTES_MAX
-    )
+    app = web.Application(middlewares=[checked(node.guard), for_readers(node)])
     app.on_response_prepare.append(end_signs_of_life)
     app.add_routes(
         [
@@ -203,7 +201,7 @@ class Routes:
             return web.Response(status=503, text=f"{text}\n")
         date = datetime.fromtimestamp(kept.have, UTC).isoformat(timespec="seconds")
         word = "older" if kept.have != kept.seq else "unsure" if kept.since else "newest"
-        return web.Response(text=f"{word} {date}{': ' * bool(kept.why)}{kept.why}\n")
+        return web.Response(text=f"{word} {date}{': ' * bool(kept.why)}{told(kept.why)}\n")
 
     async def metrics(self, _: web.Request) -> web.Response:
         """Prometheus text."""
@@ -263,7 +261,7 @@ class Routes:
             self._node.swarms.totals.bytes_served_http += count
             return self._node.limits.all_up.debt_s(count)
 
-        headers, blocks = await for_asker(self._bulk_answer, request, decode_oids(await request.read()))
+        headers, blocks = await for_asker(self._bulk_answer, request, decode_oids(await read_body(request)))
         try:
             return await send_blocks(request, blocks, headers, pause_s=pause_s)
         finally:  # a client may disconnect as soon as it has its last blob

@@ -6,11 +6,13 @@ it (`PeerNode.start`).
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
 from megalfs.engine.node.front_door import HttpProtocol
+from megalfs.engine.node.http.connection import Budget, HttpConnection
 from megalfs.engine.node.http.routes import make_app
 
 if TYPE_CHECKING:
@@ -23,19 +25,13 @@ class AioHttpServer:
     """Answers the routes of one node."""
 
     def __init__(self, node: PeerNode) -> None:
-        self._runner = web.AppRunner(
-            make_app(node),
-            access_log=None,
-            handle_signals=False,
-            shutdown_timeout=SHUTDOWN_S,
-            auto_decompress=False,  # a MB may inflate to a GB on the event loop; only git compresses requests
-        )
+        self._runner = web.AppRunner(make_app(node), handle_signals=False, shutdown_timeout=SHUTDOWN_S)
 
     async def start(self) -> HttpProtocol:
         """Starts serving, and returns the protocol factory for connections."""
         await self._runner.setup()
         assert self._runner.server is not None
-        return self._runner.server
+        return partial(HttpConnection, self._runner.server, Budget())
 
     async def close(self) -> None:
         """Ends running requests, after `SHUTDOWN_S` at most."""

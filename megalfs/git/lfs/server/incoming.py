@@ -12,6 +12,8 @@ from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk.files import map_os_errors, write_all
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.manifest_fields import MANIFEST_BYTES_MAX
+from megalfs.engine.net.threads import for_asker
+from megalfs.engine.node.http.bodies import read_long_body
 from megalfs.engine.protocol.signing import parse_signatures
 from megalfs.errors import IntegrityError, SpaceError, UsageError
 from megalfs.git.lfs.objects import INCOMING_SUFFIX
@@ -69,12 +71,8 @@ async def read_offer(request: web.Request) -> tuple[Manifest, tuple[ManifestSign
         caller = bytes.fromhex(request.headers.get(CALLER_HEADER, ""))
     except ValueError as error:
         raise UsageError(f"the header {CALLER_HEADER} is not hexadecimal") from error
-    body = bytearray()
-    async for block in request.content.iter_chunked(BLOCK_BYTES):
-        body += block
-        if len(body) > MANIFEST_BYTES_MAX:
-            raise UsageError(f"the manifest exceeds {MANIFEST_BYTES_MAX} bytes")
-    manifest = Manifest.decode(bytes(body), oid=oid)
+    body = await read_long_body(request, bytes_max=MANIFEST_BYTES_MAX)
+    manifest = await for_asker(Manifest.decode, body, oid=oid)
     return manifest, parse_signatures(request.headers.get(SIGNATURES_HEADER, "")), caller
 
 

@@ -32,8 +32,9 @@ from megalfs.engine.disk.mounts import MountHangError
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.threads import for_asker
+from megalfs.engine.node.http.bodies import Body, BodyTooLargeError, BodyTooSlowError
 from megalfs.engine.node.http.callers import host_for
-from megalfs.engine.node.http.requests import read_json, route_of
+from megalfs.engine.node.http.requests import read_json, route_of, told
 from megalfs.engine.pull.blob.offers import ask_offers
 from megalfs.errors import (
     IntegrityError,
@@ -66,10 +67,18 @@ _DOWNLOAD = re.compile(r"/v1/file/[0-9a-f]{64}")
 OBJECTS_MAX = 1000  # git-lfs asks for 100 at a time
 PEERS_TOLD_MAX = 8
 PEERS_ASKED_MAX = 3
-_STATUS = {UsageError: 422, NotFoundError: 404, IntegrityError: 422, SpaceError: 507, NotAuthorisedError: 403}
+_STATUS = {
+    BodyTooLargeError: 413,
+    BodyTooSlowError: 408,
+    UsageError: 422,
+    NotFoundError: 404,
+    IntegrityError: 422,
+    SpaceError: 507,
+    NotAuthorisedError: 403,
+}
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-Body = TypeVar("Body")
+Shape = TypeVar("Shape")
 
 
 class _Object(Struct):
@@ -222,12 +231,12 @@ class LfsServer:
     # --- objects -----------------------------------------------------------------------------------------------
 
     async def _batch(self, request: web.Request) -> web.Response:
-        batch = await read_body(request, _BatchBody)
+        self._check_reader(request)
+        batch = await read_shaped(request, _BatchBody)
         if len(batch.objects) > OBJECTS_MAX:
             return _json({"message": f"at most {OBJECTS_MAX} objects in a request"}, 413)
         if batch.hash_algo not in {None, "sha256"}:
             return _json({"message": "only sha256 is supported"}, 409)
-        self._check_reader(request)
         if batch.operation == "upload":
             self._writer(request)
         transfer, way = batch.transfer, ClientRoute.of(request, self._node.settings.advertise)
@@ -281,7 +290,7 @@ class LfsServer:
         """The batch entry for one object: its actions, or its error."""
         answer: dict[str, object] = {"oid": found.wanted.oid, "size": max(0, found.wanted.size)}
         if found.fault:
-            return {**answer, "error": {"code": 422, "message": found.fault}}
+            return {**answer, "error": {"code": 422, "message": told(found.fault)}}
         answer["authenticated"] = True
         oid = Oid.parse(found.wanted.oid)
         if operation == "download":
@@ -351,7 +360,7 @@ class LfsServer:
         oid = Oid.parse(request.match_info["oid"])
         repo = await for_asker(self._shared.named, request.match_info["repo"])
         async with self._shared.coming(repo, oid):
-            await receive(request.content, oid, self._intake, size=request.content_length)
+            await receive(Body.of_user(request), oid, self._intake, size=request.content_length)
         await self._arrived(request, repo, oid)
         return _json({})
 
@@ -388,7 +397,7 @@ class LfsServer:
 
     async def _verify(self, request: web.Request) -> web.Response:
         self._check_reader(request)
-        wanted = await read_body(request, _Object)
+        wanted = await read_shaped(request, _Object)
         oid = Oid.parse(wanted.oid)
         blob = await for_asker(self._node.store.find, oid)
         may_know = await for_asker(self._may_read(request), oid)
@@ -402,7 +411,7 @@ class LfsServer:
         return _json({"oid": str(oid), "size": blob.size})
 
     async def _unknown(self, request: web.Request) -> web.Response:
-        return _json({"message": f"no {request.method} {request.path[-200:]} here"}, 404)
+        return _json({"message": f"no {request.method} of {request.match_info['rest'][-200:]!r} here"}, 404)
 
     # --- locks -------------------------------------------------------------------------------------------------
 
@@ -410,7 +419,7 @@ class LfsServer:
         owner, repo, wanted = (
             self._writer(request),
             request.match_info["repo"],
-            await read_body(request, _LockBody),
+            await read_shaped(request, _LockBody),
         )
         try:
             lock = await for_asker(self._locks.create, repo, wanted.path, owner)
@@ -438,7 +447,7 @@ class LfsServer:
 
     async def _verify_locks(self, request: web.Request) -> web.Response:
         owner, repo = self._writer(request), request.match_info["repo"]
-        wanted = await read_body(request, _Listing)
+        wanted = await read_shaped(request, _Listing)
         found, cursor = await for_asker(
             lambda: self._locks.find(repo, cursor=wanted.cursor or "", limit=_limit(wanted.limit))
         )
@@ -448,12 +457,12 @@ class LfsServer:
 
     async def _unlock(self, request: web.Request) -> web.Response:
         owner, repo = self._writer(request), request.match_info["repo"]
-        lock_id, is_forced = request.match_info["id"], (await read_body(request, _Unlock)).force is True
+        lock_id, is_forced = request.match_info["id"], (await read_shaped(request, _Unlock)).force is True
         lock = await for_asker(lambda: self._locks.remove(repo, lock_id, owner, force=is_forced))
         return _json({"lock": lock.to_json()})
 
 
-async def read_body(request: web.Request, shape: type[Body]) -> Body:
+async def read_shaped(request: web.Request, shape: type[Shape]) -> Shape:
     """The body of a request, as a value of that type; raises UsageError, HTTPBadRequest."""
     try:
         return msgspec.convert(await read_json(request), shape)
@@ -479,7 +488,7 @@ async def respond(
         async for reply in replies:
             await response.write(line_of(reply).encode())
     except MegalfsError as error:
-        await response.write(line_of({"error": error.line}).encode())
+        await response.write(line_of({"error": told(error.line)}).encode())
     except ConnectionError:
         log.info("the client of %s disconnected", request.path)
         return response

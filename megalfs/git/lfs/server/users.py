@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 import hashlib
 import hmac
 import json
@@ -29,7 +28,7 @@ def basic_login(header: str) -> tuple[str, str]:
     scheme, _, text = header.partition(" ")
     if scheme.lower() != "basic":
         return "", ""
-    with suppress(binascii.Error, UnicodeDecodeError):
+    with suppress(ValueError):
         name, _, password = base64.b64decode(text.strip(), validate=True).decode("utf-8").partition(":")
         return name, password
     return "", ""
