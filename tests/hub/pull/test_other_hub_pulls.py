@@ -31,6 +31,7 @@ from megalfs.engine.writing import link_file
 from megalfs.engine.writing.partial import Partial
 from megalfs.engine.writing.removing import remove
 from megalfs.errors import PolicyError
+from megalfs.hub.cache import found as hub_found
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.cache.found import KEPT_SUFFIX
 from megalfs.hub.cache.owner import HUB_CLIENTS
@@ -276,7 +277,7 @@ def test_a_client_may_finish_the_same_blob(tmp_path, hub, monkeypatch, owner, st
 
 @pytest.mark.parametrize(
     ("owner", "step"),
-    [(PullSet, "_run_all"), (from_disk, "take_up_found"), (ingest, "hash_file")],
+    [(PullSet, "_run_all"), (hub_found, "take_up_found"), (ingest, "hash_file")],
     ids=["before the job", "before the hash", "during the hash"],
 )
 def test_a_node_may_free_the_name_of_a_blob(tmp_path, hub, monkeypatch, owner, step):
