@@ -16,12 +16,14 @@ from megalfs.config import (
     Settings,
     config_files,
     load,
+    load_with_sources,
     parse_bytes,
     parse_duration,
     parse_rate,
     written,
 )
 from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.peer.cluster import read_secrets
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.errors import ConfigError
 
@@ -242,3 +244,22 @@ def test_a_secret_in_place_of_its_file_is_not_shown(megalfs: Megalfs, key: str) 
     assert done.code == ConfigError.exit_code
     assert key in done.err.lower()
     assert "5ec2e7" not in done.err + done.out
+
+
+# Settings files as Notepad saves them.
+
+
+def test_settings_saved_as_txt_get_a_warning(tmp_path: Path) -> None:
+    path, warnings = tmp_path / "config.toml", list[str]()
+    (tmp_path / "config.toml.txt").write_text("share = false\n")
+    load_with_sources(flags={}, environ={}, files=[path], warn=warnings.append)
+    assert warnings == [f"{path}.txt is not read; rename it to config.toml"]
+    path.touch()
+    load_with_sources(flags={}, environ={}, files=[path], warn=warnings.append)
+    assert len(warnings) == 1
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_cluster_secret_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "secret").write_bytes(f"{'ab' * 32}\r\n".encode(encoding))
+    assert read_secrets(str(tmp_path / "secret")) == (b"\xab" * 32,)
