@@ -81,7 +81,7 @@ def test_a_version_goes_although_the_node_has_served_its_hard_link(tmp_path: Pat
             os.link(tmp_path / "cached", version.path)
             assert node.swarms.open(Join(node.store.manifests(oid)[0], oid, 1, is_seeder=False))
             service = keeper(tmp_path / "cache")(node)
-            service._notes.versions = [version]
+            service._ledger.notes.versions = [version]
             await service._arrange()
             assert not Path(version.path).exists()
 
@@ -95,12 +95,12 @@ def test_a_restarted_node_resumes_a_hub_model_at_its_first_attempt(tmp_path: Pat
             if not is_restart:  # else the plan is faster than the first poll
                 await service._follower.look({"hf/acme/m"}, asks_buckets=False)
             else:
-                service._note(service._notes.versions[0], is_whole=False)
+                service._ledger.note(service._ledger.notes.versions[0], is_whole=False)
             await service._arrange()
-            await asyncio.gather(*(each.task for each in service._fetches.values()))
-            assert service._failures == {}
+            await asyncio.gather(*(each.task for each in service._fetches.running.values()))
+            assert service._fetches.failures == {}
             await service.close()
-            return Path(service._notes.versions[0].path, "model.bin")
+            return Path(service._ledger.notes.versions[0].path, "model.bin")
 
     with StandInHub().running() as hub:
         hub.add("acme/m", {"model.bin": WEIGHTS})
@@ -163,7 +163,7 @@ def test_a_rollback_waits_for_the_removal_of_a_spare_version(
             Path(old.path).write_bytes(b"old")
             Path(new.path).write_bytes(b"new")
             service = keeper(tmp_path / "cache")(node)
-            service._notes.versions = [old, new]
+            service._ledger.notes.versions = [old, new]
             await service._arrange()
             passes: list[asyncio.Task[None]] = []
             was_there_at_fetch: list[bool] = []
@@ -180,7 +180,9 @@ def test_a_rollback_waits_for_the_removal_of_a_spare_version(
             with monkeypatch.context() as patch:
                 patch.setattr(asyncio, "to_thread", to_thread)
                 patch.setattr(
-                    service, "_fetch", lambda each: was_there_at_fetch.append(Path(each.path).exists())
+                    service._fetches,
+                    "_fetch",
+                    lambda each: was_there_at_fetch.append(Path(each.path).exists()),
                 )
                 assert await service._let_one_go(new, Need(disk=1))
                 await passes[0]

@@ -230,12 +230,12 @@ def test_a_kept_version_on_a_failing_disk_is_not_lost_and_blocks_no_other(tmp_pa
     async def run():
         async with running(tmp_path / "root") as node:
             service = keeper(tmp_path / "cache")(node)
-            service._notes.versions = [far := version(node, "far"), near := version(node, "near")]
+            service._ledger.notes.versions = [far := version(node, "far"), near := version(node, "near")]
             with failing(far.directory, code, ("statvfs",)), pytest.MonkeyPatch.context() as patch:
                 patch.setattr(os, "access", lambda *_: False)  # only the kernel's cache still answers
-                assert not await service._has_lost_files(far)
+                assert not await service._checks._has_lost_files(far)
             with failing(far.directory, code, ("stat", "lstat")):
-                assert not await service._has_lost_files(far)
+                assert not await service._checks._has_lost_files(far)
                 with pytest.raises(MegalfsError, match="far"):
                     await service._arrange()
             assert [Path(each.path).exists() for each in (far, near)] == [True, False]

@@ -67,7 +67,7 @@ def test_a_new_version_is_still_announced_and_kept(tmp_path):
 
 
 def test_a_fetch_that_fails_unexpectedly_is_reported_and_waits(tmp_path, monkeypatch):
-    monkeypatch.setattr("megalfs.keep.keeper.RETRY_S", 3600.0)
+    monkeypatch.setattr("megalfs.keep.fetches.RETRY_S", 3600.0)
     monkeypatch.setattr(PullSet, "run", pull := Mock(side_effect=RuntimeError(NO_THREAD)))
 
     async def run():
@@ -88,8 +88,8 @@ def test_a_fetch_that_fails_unexpectedly_is_reported_and_waits(tmp_path, monkeyp
     ],
 )
 def test_a_kept_model_stays_while_it_cannot_be_checked(tmp_path, monkeypatch, caplog, function, error):
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_S", 0.05)
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_SHARE", 0)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_SHARE", 0)
     kept = tmp_path / "kept/model/weights"
 
     async def run():

@@ -291,7 +291,7 @@ def test_a_name_whose_path_cannot_be_made_is_not_ready(
 
     if fault == "not a directory":
         (tmp_path / "kept").touch()
-    monkeypatch.setattr("megalfs.keep.keeper.lead_to", refuse)
+    monkeypatch.setattr("megalfs.keep.links.lead_to", refuse)
 
     async def run() -> None:
         async with running(tmp_path / "gpu") as gpu:

@@ -24,7 +24,7 @@ from megalfs.keep.versions import lead_to
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch, tmp_path):
-    for name in ("keeper.LOOK_S", "keeper.RETRY_S", "following.LOOK_S", "hook.RETRY_S", "fleet.LOOK_S"):
+    for name in ("keeper.LOOK_S", "fetches.RETRY_S", "following.LOOK_S", "hook.RETRY_S", "fleet.LOOK_S"):
         monkeypatch.setattr(f"megalfs.keep.{name}", 0.05)
     monkeypatch.chdir(tmp_path)
 
@@ -99,7 +99,7 @@ def read(path="kept/m/x"):
 
 @with_site
 async def test_a_withdrawn_model_survives_the_loss_of_one_file(site, monkeypatch, caplog):
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_S", 0.05)
     async with site.gpu():
         path = await site.release("one")
         withdraw_name(site.store.store, "m")
@@ -113,7 +113,7 @@ async def test_a_withdrawn_model_survives_the_loss_of_one_file(site, monkeypatch
 
 @with_site
 async def test_a_lost_file_does_not_undo_a_rollback(site, monkeypatch, caplog):
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_S", 0.05)
     async with site.gpu():
         for text in ("good", "bad", "good"):
             path = await site.release(text)
@@ -141,7 +141,7 @@ async def test_a_removed_key_switches_nothing_more(site):
         site.publish("two", size=200_000)
         await until(lambda: site.kept.state == "failed")
         site.reload(trusted_keys=frozenset({gpu.key.public}))
-        await until(lambda: len(site.keeper._notes.versions) == 1)
+        await until(lambda: len(site.keeper._ledger.notes.versions) == 1)
         site.reload(keep_quota=None)
         await until(lambda: "no space" not in site.kept.why)
         await until(lambda: site.kept.state != "fetching")
@@ -200,7 +200,7 @@ async def test_the_grace_survives_a_crash_after_the_switch(site, monkeypatch):
 
     async with site.gpu() as gpu:
         notes, old = gpu.store.root.host / "keep.json", await site.release("one")
-        monkeypatch.setattr("megalfs.keep.keeper.lead_to", switch)
+        monkeypatch.setattr("megalfs.keep.links.lead_to", switch)
         await site.release("two")
     shutil.copy("at-the-crash", notes)
     async with site.gpu():
@@ -252,7 +252,7 @@ async def test_a_drop_under_another_spelling_keeps_the_link(site):
         await site.post("keep", "job", "alias")
         await until(lambda: [each.state for each in site.node.keeping().kept] == ["ready"] * 2)
         dropping = asyncio.create_task(site.post("drop", "job"))
-        while not dropping.done() or len(site.keeper._notes.versions) > 1:
+        while not dropping.done() or len(site.keeper._ledger.notes.versions) > 1:
             await site.passes(1)
             assert read("disk/m/x") == "one"
 
@@ -287,7 +287,7 @@ async def test_a_new_keep_dir_and_a_new_version_leave_a_copy(site):
 
 @with_site
 async def test_damage_while_the_next_version_cannot_fit(site, monkeypatch, caplog):
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_S", 0.05)
     async with site.gpu(keep_quota=100_000):
         path = await site.release("one")
         site.publish("huge", size=200_000)
@@ -299,7 +299,7 @@ async def test_damage_while_the_next_version_cannot_fit(site, monkeypatch, caplo
 
 @with_site
 async def test_a_lost_file_does_not_return_to_a_left_channel(site, monkeypatch, caplog):
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_S", 0.05)
     site.publish("good")
     site.publish("bad", name="m@canary")
     async with site.gpu(keep=("m@canary",)):
@@ -330,7 +330,7 @@ async def test_shared_files_do_not_count_as_freed(site):
 
 @with_site
 async def test_a_rollback_to_a_damaged_version_keeps_the_path(site, monkeypatch, caplog):
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_S", 0.05)
     async with site.gpu():
         path = await site.release("one")
         await site.release("two")
@@ -352,7 +352,7 @@ async def test_a_rollback_to_a_damaged_version_keeps_the_path(site, monkeypatch,
 
 @with_site
 async def test_a_damaged_version_gives_way_to_the_next(site, monkeypatch, caplog):
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_S", 0.05)
     async with site.gpu(keep_quota=3_000_000):
         path = await site.release("one", size=2_000_000)
         shutil.rmtree("source-one")
@@ -377,7 +377,7 @@ async def test_a_drop_frees_space_while_another_directory_fails(site):
 
 @with_site
 async def test_a_rollback_to_a_version_damaged_while_current(site, monkeypatch, caplog):
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_S", 0.05)
     async with site.gpu():
         path = await site.release("one")
         with (path / "x").open("rb") as held:
@@ -403,16 +403,16 @@ async def test_damage_during_a_switch_does_not_undo_a_rollback(site, monkeypatch
     async with site.gpu():
         for text in ("good", "bad"):
             await site.release(text)
-        path, switch = await site.release("good"), site.keeper._switch
+        path, switch = await site.release("good"), site.keeper._links._switch
 
         async def damaged_meanwhile(links, changed):
-            monkeypatch.setattr(site.keeper, "_switch", switch)
+            monkeypatch.setattr(site.keeper._links, "_switch", switch)
             Path("source-good/weights").unlink()
             (path / "weights").unlink()
-            site.keeper._note_damage(*links.values())
+            site.keeper._checks.note_damage(*links.values())
             return await switch(links, changed)
 
-        monkeypatch.setattr(site.keeper, "_switch", damaged_meanwhile)
+        monkeypatch.setattr(site.keeper._links, "_switch", damaged_meanwhile)
         Path("kept/m").unlink()
         await until(lambda: not (path / "weights").exists())
         await site.passes()
@@ -431,7 +431,7 @@ async def test_a_job_gets_no_path_that_has_just_lost_a_file(site):
 
 @with_site
 async def test_an_open_damaged_version_is_repaired_if_the_next_has_no_room(site, monkeypatch):
-    monkeypatch.setattr("megalfs.keep.keeper.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.keep.checks.CHECK_S", 0.05)
     Path("source-one").mkdir()
     Path("source-one/lost").write_bytes(Random(0).randbytes(3_000_000))
     async with site.gpu(keep_quota=13_000_000, limit_down=3_000_000):
@@ -500,7 +500,7 @@ async def test_a_moved_keep_dir_loses_its_old_versions(site):
     shutil.move("kept", "larger")
     async with site.gpu(keep_dir=str(Path("larger").absolute()), keep_grace=0):
         await site.release("three")
-        await until(lambda: len(site.keeper._notes.versions) == 1)
+        await until(lambda: len(site.keeper._ledger.notes.versions) == 1)
         assert [each.read_text() for each in Path("larger").glob(".versions/m/*/x")] == ["three"]
 
 
@@ -512,7 +512,7 @@ async def test_an_unmounted_dir_is_not_taken_for_moved(site):
         await until(lambda: read("usb/m/x") == "one")
     shutil.move("usb", "unmounted")
     async with site.gpu(keep_dir=str(shutil.move("kept", Path("new").absolute()))):
-        assert [Path(each.directory).name for each in site.keeper._notes.subscriptions] == ["usb"]
+        assert [Path(each.directory).name for each in site.keeper._ledger.notes.subscriptions] == ["usb"]
 
 
 @with_site
@@ -522,9 +522,9 @@ async def test_intact_earlier_versions_survive_a_move_to_another_disk(site, disk
     (damaged / "weights").unlink()
     (damaged / "weights").write_bytes(bytes(100))
     async with site.gpu(keep_dir=str(shutil.move("kept", disk / "new")), keep_versions=2, peers=()):
-        for version in list(site.keeper._notes.versions):
-            await site.keeper._check_version(version)
-        await until(lambda: [each.is_whole for each in site.keeper._notes.versions] == [True, True])
+        for version in list(site.keeper._ledger.notes.versions):
+            await site.keeper._checks._check_version(version)
+        await until(lambda: [each.is_whole for each in site.keeper._ledger.notes.versions] == [True, True])
         assert {each.read_text() for each in disk.glob("new/.versions/m/*/x")} == {"two", "three"}
 
 
@@ -533,7 +533,7 @@ async def test_a_rollback_links_no_moved_version_before_its_check(site, monkeypa
     async with site.gpu(keep_versions=2):
         earlier, _ = [await site.release(text) for text in ("one", "two")]
     (earlier / "x").unlink()
-    monkeypatch.setattr("megalfs.keep.keeper.Keeper._check_files", lambda _: asyncio.Event().wait())
+    monkeypatch.setattr("megalfs.keep.checks.Checks.run", lambda _: asyncio.Event().wait())
     async with site.gpu(keep_dir=str(shutil.move("kept", Path("new").absolute())), keep_versions=2):
         await site.release("one")
         assert read("new/m/x") == "one"
@@ -560,7 +560,7 @@ async def test_earlier_versions_survive_a_move_that_leaves_a_symlink(site, disk)
             await site.release(text)
     Path("kept").symlink_to(shutil.move("kept", disk / "new"))
     async with site.gpu(keep_versions=2, peers=()):
-        for version in list(site.keeper._notes.versions):
-            await site.keeper._check_version(version)
-        await until(lambda: all(each.is_whole for each in site.keeper._notes.versions))
+        for version in list(site.keeper._ledger.notes.versions):
+            await site.keeper._checks._check_version(version)
+        await until(lambda: all(each.is_whole for each in site.keeper._ledger.notes.versions))
         assert {each.read_text() for each in disk.glob("new/.versions/m/*/x")} == {"one", "two"}

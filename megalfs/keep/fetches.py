@@ -1,0 +1,290 @@
+"""Fetches the versions of a plan, a few at a time, and reserves disk space for each."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from megalfs.engine.disk.files import map_os_errors, real_path
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
+from megalfs.engine.protocol.link import Link
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.pull.blob.blob import joinable_pulls
+from megalfs.engine.pull.command import PullSet
+from megalfs.engine.pull.name_lookup import Names
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.swarm.events import tell
+from megalfs.errors import MegalfsError, SpaceError
+from megalfs.keep.checks import Checks
+from megalfs.keep.core.keep import HUB_NAMES, Plan, Version
+from megalfs.keep.kept_models import HubNames
+from megalfs.keep.ledger import Ledger
+from megalfs.keep.links import Links
+from megalfs.keep.versions import Need, Room, disk_of, free_space, make_read_only, missing_bytes
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+
+RETRY_S = 10.0
+# A fetch counts as new for this long, which is enough to finish a small model. The number of new fetches is limited,
+# since each has connections and threads: 2,000 at once ran out of memory.
+BEGINNING_S = 20.0
+BEGINNING_MAX = 8
+
+
+class Fetch(Struct):
+    """One version that is being fetched."""
+
+    version: Version
+    pulls: PullSet
+    task: asyncio.Task[None]
+    needed: Need = Need()  # in total
+    reserved: Mapping[Oid, int] = {}  # the files that `needed` covers
+    since: float = 0.0
+    _is_stopped: bool = False
+
+    def stop(self) -> None:
+        """Cancels the pull once: a second cancellation would interrupt its clean-up."""
+        if not self._is_stopped:
+            self._is_stopped = True
+            # Cancel the task after its first step, so that its `finally` runs.
+            self.task.get_loop().call_soon(self.task.cancel)
+
+    def taken(self) -> int:
+        """The received bytes that are on the disk now."""
+        return self.pulls.snapshot().bytes_fetched
+
+
+class Fetches:
+    """The running, waiting and failed fetches of one node."""
+
+    def __init__(
+        self,
+        node: PeerNode,
+        hub: HubNames,
+        ledger: Ledger,
+        checks: Checks,
+        links: Links,
+        tasks: Tasks,
+        let_one_go: Callable[[Version, Need], Awaitable[bool]],
+    ) -> None:
+        """
+        Args:
+            let_one_go: removes one version for another that lacks some space. Returns False if it cannot.
+        """
+        self._node = node
+        self._hub = hub
+        self._ledger = ledger
+        self._checks = checks
+        self._links = links
+        self._tasks = tasks
+        self._let_one_go = let_one_go
+        self.running: dict[str, Fetch] = {}  # by path
+        self.failures: dict[str, tuple[MegalfsError, float]] = {}
+        """The error and retry time of each failed version, by path."""
+        self._to_fetch: deque[Version] = deque()  # from the latest plan
+        self._room = asyncio.Lock()  # keeps two fetches from reserving the same free space
+
+    def follow(self, plan: Plan) -> None:
+        """Starts the fetches that a plan wants, and stops the others."""
+        wanted = {version.path for version in plan.fetch}
+        for path in self.running.keys() - wanted:
+            self.stop(self.running[path])
+        self.failures = {path: failure for path, failure in self.failures.items() if path in wanted}
+        self._to_fetch = deque(
+            each for each in plan.fetch if each.path not in self.running and not self._links.hangs(each)
+        )
+        self._fetch_more()
+
+    def retry_for_space(self) -> None:
+        """Lets the versions that did not fit try again at once."""
+        for path, (error, _) in list(self.failures.items()):
+            if isinstance(error, SpaceError):
+                del self.failures[path]
+                self._ledger.wake.set()
+
+    def stop(self, fetch: Fetch) -> None:
+        """Stops an unwanted fetch. A Hub model's fetch first completes the files that clients read from it."""
+        is_read = any(
+            pull.is_read and oid in fetch.reserved for oid, pull in joinable_pulls(self._node).items()
+        )
+        if not (is_read and fetch.version.name.startswith(HUB_NAMES)):
+            fetch.stop()
+
+    def _fetch_more(self) -> None:
+        """Starts queued fetches while fewer than `BEGINNING_MAX` have started recently."""
+        now = self._node.now()
+        beginning = sum(now < each.since + BEGINNING_S for each in self.running.values())
+        while self._to_fetch and beginning < BEGINNING_MAX:
+            version = self._to_fetch.popleft()
+            _, retry_at = self.failures.get(version.path, (None, now))
+            if version.path not in self.running and now >= retry_at:
+                self._fetch(version)
+                beginning += 1
+
+    def _fetch(self, version: Version) -> None:
+        directory, is_of_hub = Path(version.directory), version.name.startswith(HUB_NAMES)
+        contents: dict[Oid, bytes] = {}
+        options = PullOptions(
+            dest=Path(version.path),
+            unedited=real_path(directory / ".versions"),
+            admit=partial(self._make_room, version),
+            located=self._hub.located_for(version.name),
+            contents=contents,
+            is_secret=is_of_hub and not self._node.may_read(None, Oid.parse(version.oid)),
+        )
+        pulls = PullSet(
+            self._node,
+            options,
+            directory,
+            uses_lan=self._node.settings.discover and not self._node.settings.sources,
+        )
+        task = self._tasks.start(self._pull(version, pulls, contents))
+        self.running[version.path] = Fetch(version, pulls, task, since=self._node.now())
+
+    async def _pull(self, version: Version, pulls: PullSet, contents: dict[Oid, bytes]) -> None:
+        name, started = version.name.rpartition("/")[2], self._node.now()
+        link = Link(oid=Oid.parse(version.oid), name=name, kind=version.kind, key=NodeKey.parse(version.key))
+        is_new = False
+        try:
+            is_new = not await asyncio.to_thread(self._node.store.holds, link.oid)
+            with map_os_errors(f"cannot use {version.directory!r}"):
+                await asyncio.to_thread(Path(version.path).parent.mkdir, parents=True, exist_ok=True)
+            if version.kind == "blob":
+                await self._make_room(version, {link.oid: version.size})
+            contents |= await self._hub.store(version.name, link.oid, partial(self._make_room, version))
+            names = Names(self._node.peers, self._node.record_questions, self._node.settings.sources)
+            await pulls.run([str(link)], names)
+            await asyncio.to_thread(make_read_only, self._node.store, version)
+        except MegalfsError as error:
+            if is_new and isinstance(error, SpaceError):
+                await self._forget_refused(version)
+            self.failures[version.path] = error, self._node.now() + RETRY_S
+            topic = "fetch", version.path, error.exit_code
+            self._ledger.troubles.say(f"{version.name} is not here: {error.line}", topic=topic)
+        except Exception as error:  # such as a lack of threads
+            unexpected = MegalfsError(f"unexpected {type(error).__name__}: {error}")
+            self.failures[version.path] = unexpected, self._node.now() + RETRY_S
+            raise
+        else:
+            if (failure := self.failures.pop(version.path, None)) is not None:
+                self._ledger.troubles.end(("fetch", version.path, failure[0].exit_code))
+            tally = pulls.tally()
+            self._ledger.note(
+                version, is_whole=True, is_damaged=False, size=pulls.snapshot().bytes_total, left_at=None
+            )
+            self._ledger.write_later()
+            size, fetched = pulls.snapshot().bytes_total, max(tally.bytes_fetched, 1)
+            tell(
+                "ready",
+                f"{version.name} is here: {version.path}",
+                name=version.name,
+                oid=version.oid[:12],
+                bytes=size,
+                seconds=round(self._node.now() - started, 1),
+                reused=round(tally.bytes_reused / max(size, 1), 3),
+                origin=round(tally.bytes_origin / fetched, 3),
+                peers=len(tally.by_peer),
+            )
+        finally:
+            fetch = self.running.pop(version.path, None)
+            if (
+                fetch is not None
+                and self._checks.disk is not None
+                and self._checks.disk.path == version.directory
+            ):
+                taken = fetch.taken()  # an estimate until the next disk check
+                self._checks.disk = replace(
+                    self._checks.disk,
+                    free=self._checks.disk.free - taken,
+                    ours=self._checks.disk.ours + taken,
+                )
+            self._ledger.wake.set()
+            if not self._node.is_draining:
+                self._fetch_more()
+
+    async def _forget_refused(self, version: Version) -> None:
+        """Forgets the tree of a version that has no room. It was fetched only to learn the sizes of its files."""
+        is_wanted = any(
+            each.oid == version.oid and each.path != version.path for each in self._ledger.notes.versions
+        )
+        if (
+            version.kind == "tree"
+            and not is_wanted
+            and not await asyncio.to_thread(Path(version.path).exists)
+        ):
+            with contextlib.suppress(MegalfsError, OSError):
+                await asyncio.to_thread(self._node.store.forget, Oid.parse(version.oid))
+
+    async def _make_room(self, version: Version, sizes: Mapping[Oid, int]) -> None:
+        """Makes room for the files of a version. Removes only versions that no subscription needs.
+
+        Raises:
+            SpaceError: the files do not fit.
+        """
+        async with self._room:
+            while True:
+                beside = [
+                    each
+                    for each in self.running.values()
+                    if each.version.directory == version.directory and each.version.path != version.path
+                ]
+                own = {  # a large file that another fetch brings will be a hard link
+                    oid: size
+                    for oid, size in sizes.items()
+                    if size <= BULK_BYTES_MAX or not any(oid in each.reserved for each in beside)
+                }
+                needed = await asyncio.to_thread(self._need, version, own)
+                room = await self._room_beside(version.directory, beside, needed)
+                try:
+                    room.check(needed)
+                except MegalfsError:
+                    if not await self._let_one_go(version, room.shortfall(needed)):
+                        self._node.swarms.totals.failed(SpaceError.exit_code)
+                        raise
+                else:
+                    fetch = self.running[version.path]
+                    fetch.needed, fetch.reserved = needed, own
+                    return
+
+    async def _room_beside(self, directory: str, beside: Sequence[Fetch], needed: Need) -> Room:
+        """The space that running fetches leave. They are measured only if an estimate leaves less than `needed`.
+
+        The estimate counts a preallocated partial twice. So does a measurement during which the partial appears.
+        """
+        quota = self._node.settings.keep_quota if directory == self._ledger.directory else None
+        room = Room(0, None)
+        for is_measured in (False, True, True):
+            others = [
+                (await asyncio.to_thread(self._need, each.version, each.reserved), 0)
+                if is_measured
+                else (each.needed, each.taken())
+                for each in beside
+                if not each.task.done()
+            ]
+            disk = await asyncio.to_thread(disk_of, Path(directory), counts=quota is not None)
+            room = free_space(disk, quota=quota)
+            for reserved, taken in others:
+                room = room.without(reserved, taken=taken)
+            short = room.shortfall(needed)
+            if not others or max(short.disk, short.quota) <= 0:
+                break
+        return room
+
+    def _need(self, version: Version, sizes: Mapping[Oid, int]) -> Need:
+        """The space that a version still needs. Blocks."""
+        store, found, directory = self._node.store, self._node.found, Path(version.directory)
+        missing = missing_bytes(store, version, sizes)
+        copied = {oid: size for oid, size in sizes.items() if not (found and found.can_link(oid, directory))}
+        on_disk = missing if len(copied) == len(sizes) else missing_bytes(store, version, copied)
+        return Need(disk=on_disk, quota=missing)

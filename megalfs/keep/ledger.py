@@ -1,0 +1,93 @@
+"""The subscriptions and versions of this machine, which all parts of the keeper read and change."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from megalfs.engine.protocol.health import Trouble
+from megalfs.engine.swarm.troubles import Troubles
+from megalfs.errors import MegalfsError
+from megalfs.keep.core.keep import Subscription, Version
+from megalfs.keep.kept_models import HubNames
+from megalfs.keep.versions import KeepRecords
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+
+
+class Ledger:
+    """Holds the notes in memory, saves them, and shows the errors of that work."""
+
+    def __init__(self, node: PeerNode, hub: HubNames) -> None:
+        self._node = node
+        self._hub = hub
+        self.directory = node.settings.keep_dir or str(node.store.root.host / "models")
+        self.notes = KeepRecords.read(node.store.root)
+        is_new_dir = self.notes.keep_dir not in {"", self.directory}
+        self.notes.set_keep_dir(node.store, self.directory)
+        self.troubles = Troubles(node.now)
+        self.wake = asyncio.Event()
+        """Set it to ask for a new plan."""
+        self._writing = asyncio.Lock()
+        self._changes, self._written = int(is_new_dir), 0  # changes to the notes: made, and saved to disk
+        node.last_answers.recall(self.notes.answered)
+        hub.last_answers.recall(self.notes.answered)
+
+    @property
+    def is_unsaved(self) -> bool:
+        """Whether a write has failed, or `write_later` was called since the last one."""
+        return self._written < self._changes
+
+    def write_later(self) -> None:
+        """Makes the next pass write the notes, before it switches any link."""
+        self._changes += 1
+
+    async def write(self) -> None:
+        """Returns when the current notes are on disk. Concurrent callers share the next write."""
+        self._changes += 1
+        mine = self._changes
+        async with self._writing:
+            if self._written < mine:
+                self.notes.answered = self._node.last_answers.noted() | self._hub.last_answers.noted()
+                changes, content = self._changes, self.notes.encode()
+                await asyncio.to_thread(KeepRecords.write, self._node.store.root, content)
+                self._written = changes
+
+    async def try_write(self) -> None:
+        """Writes the notes if the disk allows it. A full disk must not stop the removal of old versions."""
+        with self.reporting("keep notes"):
+            await self.write()
+
+    def note(self, version: Version, **changes: object) -> None:
+        """Changes fields of a version, in memory."""
+        self.notes.versions = [
+            replace(each, **changes)
+            if each.oid == version.oid and each.location == version.location
+            else each
+            for each in self.notes.versions
+        ]
+
+    def own_subscriptions(self) -> list[Subscription]:
+        """The subscriptions of the setting `keep`."""
+        return [Subscription(name=name, directory=self.directory) for name in self._node.settings.keep]
+
+    def subscriptions(self) -> list[Subscription]:
+        """The subscriptions of the settings and of commands."""
+        return [*self.own_subscriptions(), *self.notes.subscriptions]
+
+    @contextlib.contextmanager
+    def reporting(self, topic: str) -> Iterator[None]:
+        """Shows an error from the `with` block in log, status, metrics and fleet, until the block succeeds."""
+        try:
+            yield
+        except MegalfsError as error:
+            self.troubles.say(error.line, topic=topic)
+            self._node.troubles[topic] = Trouble(error.line, is_bad=True)
+        else:
+            self.troubles.end(topic)
+            self._node.troubles.pop(topic, None)

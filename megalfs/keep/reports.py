@@ -1,0 +1,171 @@
+"""Reports the state of each kept name to `keep`, `status` and the fleet. It changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from megalfs.engine.disk.mounts import MountHangError
+from megalfs.engine.protocol.health import Keeping, Kept
+from megalfs.engine.pull.name_lookup import WithdrawnError
+from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.keep.checks import Checks
+from megalfs.keep.core.keep import HUB_NAMES, ID_DIGITS, Location, Version, by_location, channel_locations
+from megalfs.keep.fetches import Fetches
+from megalfs.keep.following import Follower
+from megalfs.keep.kept_models import HubNames
+from megalfs.keep.ledger import Ledger
+from megalfs.keep.links import Links
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+
+
+class Reports:
+    """Derives the states from the other parts of the keeper."""
+
+    def __init__(
+        self,
+        node: PeerNode,
+        hub: HubNames,
+        ledger: Ledger,
+        follower: Follower,
+        checks: Checks,
+        links: Links,
+        fetches: Fetches,
+    ) -> None:
+        self._node = node
+        self._hub = hub
+        self._ledger = ledger
+        self._follower = follower
+        self._checks = checks
+        self._links = links
+        self._fetches = fetches
+
+    def kept(self) -> list[Kept]:
+        """Every subscribed name, with its progress."""
+        return self.states(by_location(self._ledger.subscriptions()), "")
+
+    def keeping(self) -> Keeping:
+        """As `kept`, with the disk and the private names."""
+        kept = tuple(self.kept())
+        private = frozenset(each.name for each in kept if self._hub.is_private(each.name))
+        return Keeping(kept=kept, disk=self._checks.disk, private=private)
+
+    def awaited(self, locations: Sequence[Location], who: str) -> list[Kept]:
+        """As `states`. A name fails if its subscription has ended meanwhile."""
+        held = {each.location for each in self._ledger.subscriptions() if each.who == who}
+        ended = NotFoundError("the subscription was dropped, or has expired")
+        return [
+            state if location in held else _failed(state, ended)
+            for location, state in zip(locations, self.states(locations, who), strict=True)
+        ]
+
+    def states(self, locations: Iterable[Location], who: str) -> list[Kept]:
+        """Reports on names. For a job (`who`) it reports the version that the job is pinned to."""
+        versions, subscriptions = by_location(self._ledger.notes.versions), self._ledger.subscriptions()
+        pinned = {
+            subscription.location: subscription.oid
+            for subscription in subscriptions
+            if subscription.who == who
+        }
+        channels = channel_locations(subscriptions)
+        found = []
+        for location in locations:
+            here = versions.get(location, [])
+            if who:
+                here = [version for version in here if version.oid == pinned.get(location)]
+                found.append(
+                    replace(self._how(location, here, is_followed=False), path=here[0].path if here else "")
+                )
+            elif location in pinned:
+                found.append(
+                    self._at_link(
+                        self._how(location, here, is_followed=True), channels.get(location, location), here
+                    )
+                )
+            else:
+                state = self._how(location, here, is_followed=False)
+                found.append(
+                    _failed(replace(state, have=0), self._links.blocked[location])
+                    if location in self._links.blocked
+                    else state
+                )
+        return found
+
+    def _at_link(self, state: Kept, link: Location, here: Sequence[Version]) -> Kept:
+        """Adjusts a state to match the name's path. A version counts only once the link points to it."""
+        hook, failure = self._links.hooks.state(link)
+        state = replace(state, path="/".join(link), hook=hook)
+        if self._links.linked is not None:
+            linked = self._links.linked.get(link)
+            # A machine that has just changed its channel still has the version of the other one.
+            known = chain(here, self._ledger.notes.versions) if linked else ()
+            state = replace(state, have=next((each.seq for each in known if each.path == linked), 0))
+        if link in self._links.blocked:
+            return _failed(replace(state, since=state.seq), self._links.blocked[link])
+        if state.state != "ready":
+            return state
+        newest = self._follower.newest.get(state.name)  # the next plan takes it up
+        is_outdated = newest is not None and not str(newest.record.oid).startswith(state.version)
+        if state.have != state.seq or self._links.linked is None or is_outdated:
+            return replace(state, state="fetching", since=state.seq)
+        return replace(state, why="; ".join(filter(None, [failure, state.why])))
+
+    def _how(self, location: Location, here: Sequence[Version], *, is_followed: bool) -> Kept:
+        """Derives the state of a name from its versions."""
+        directory, name = location
+        wanted = max(here, key=lambda each: each.seq, default=None)
+        have = max((each.seq for each in here if each.is_whole), default=0)
+        state = Kept(name=name, path=f"{directory}/{name}", have=have, since=have)
+        unknown = self._follower.unknown.get(name)
+        if wanted is None:
+            return state if unknown is None else _failed(state, unknown)
+        key = wanted.key if is_followed else ""
+        state = replace(state, seq=wanted.seq, version=wanted.oid[:ID_DIGITS], key=key, since=wanted.seq)
+        if wanted.is_whole:
+            return _ready(state, wanted, unknown, self._silent_since(wanted) if is_followed else None)
+        if (fetch := self._fetches.running.get(wanted.path)) is not None:
+            now = fetch.pulls.snapshot()
+            rate = now.bytes_fetched / max(self._node.now() - fetch.since, 1.0)
+            # A retry that has received nothing yet still shows why the last attempt failed.
+            last = None if now.bytes_fetched else self._fetches.failures.get(wanted.path)
+            why = "" if last is None else last[0].line
+            return replace(state, bytes=now.bytes_total, done=now.bytes_verified, rate=round(rate), why=why)
+        failure = self._fetches.failures.get(wanted.path)
+        return state if failure is None else _failed(state, failure[0])
+
+    def _silent_since(self, version: Version) -> int | None:
+        """The time since which no source of newer versions has answered, or None."""
+        if version.name.startswith(HUB_NAMES):
+            return self._hub.last_answers.silent_since
+        return None if version.key == str(self._node.key.public) else self._node.last_answers.silent_since
+
+
+def _failed(state: Kept, error: MegalfsError) -> Kept:
+    if isinstance(error, MountHangError):  # `keep` waits, since a short stall must not fail a job
+        return replace(state, state="fetching", why=error.line)
+    return replace(state, state="failed", why=error.line, code=error.exit_code)
+
+
+def _ready(state: Kept, version: Version, unknown: MegalfsError | None, silent: int | None) -> Kept:
+    """The state of a name whose newest known version is complete here.
+
+    Args:
+        unknown: why the name is not followed any more.
+        silent: the time since which no source of newer versions has answered.
+    """
+    state = replace(state, state="ready", bytes=version.size, done=version.size)
+    if unknown is not None and not unknown.is_retryable:  # such as an expired name; its files stay
+        since = 0 if isinstance(unknown, WithdrawnError) else state.have
+        return replace(state, why=unknown.line, since=since)
+    if silent is None:
+        return replace(state, since=0)
+    at = datetime.fromtimestamp(silent, UTC).strftime("%Y-%m-%d %H:%M UTC")
+    sources = "the Hub has not" if version.name.startswith(HUB_NAMES) else "no tracker or publisher has"
+    why = f"{sources} answered since {at}: there may be a newer version"
+    return replace(state, why=why, since=silent)
