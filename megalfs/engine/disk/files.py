@@ -17,7 +17,7 @@ import sys
 import time
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias, cast
+from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
 
 from megalfs.errors import (
     MegalfsError,
@@ -30,7 +30,7 @@ from megalfs.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Hashable, Iterable, Sequence
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
@@ -464,13 +464,56 @@ def has_bytes(path: Path) -> bool:
     return False
 
 
+_Name = TypeVar("_Name", bound="Path | str")
+
+
+def _raise(_name: Path | str | None, error: OSError) -> None:
+    raise error
+
+
+def sync_many(
+    files: Iterable[tuple[Hashable, _Name, int | None]],
+    *,
+    is_together: bool,
+    failed: Callable[[_Name | None, OSError], None] = _raise,
+    sync_one: Callable[[int, _Name], None] = lambda fd, _: sync(fd),
+) -> None:
+    """Waits until files (disk, name, directory) are written.
+
+    Args:
+        is_together: make one call for each disk that has syncfs.
+        failed: gets the error of a file, or of a whole disk (None). If it returns, the other files are synced singly.
+        sync_one: syncs one open file.
+    """
+    synced: set[Hashable] = set()
+    for disk, name, dir_fd in files:
+        if disk in synced:
+            continue
+        try:
+            fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=dir_fd)
+            try:
+                code = call_libc("syncfs", fd) if is_together else None
+                if code == 0:
+                    synced.add(disk)
+                    continue
+                if code is not None and code not in NO_SYNC:
+                    is_together = False  # after one error, the next syncfs would succeed
+                    failed(None, OSError(code, os.strerror(code)))
+                sync_one(fd, name)
+            finally:
+                os.close(fd)
+        except OSError as error:
+            failed(name, error)
+
+
 def sync_files(paths: Sequence[Path]) -> None:
     """Waits until the bytes of some files on one disk are written. Skips those that are gone."""
-    for path in paths:
-        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-            if len(paths) > SYNCED_SINGLY_MAX and call_libc("syncfs", file.fileno()) == 0:
-                return
-            sync(file.fileno())
+
+    def failed(path: Path | None, error: OSError) -> None:
+        if path is not None and not isinstance(error, FileNotFoundError):
+            raise error
+
+    sync_many(((0, path, None) for path in paths), is_together=len(paths) > SYNCED_SINGLY_MAX, failed=failed)
 
 
 _unsynced: set[Path] = set()
@@ -503,13 +546,18 @@ def drop_cached(fd: int) -> None:
 def sync_or_remove(path: Path) -> None:
     """Syncs a download that has its name already. If the disk has lost bytes, removes it and raises OSError."""
     with path.open("rb") as file:
-        try:
-            sync(file.fileno())
-        except OSError:
-            with contextlib.suppress(OSError):
-                if os.path.samestat(path.lstat(), os.fstat(file.fileno())):
-                    path.unlink()
-            raise
+        sync_or_remove_open(file.fileno(), path)
+
+
+def sync_or_remove_open(fd: int, path: Path) -> None:
+    """As `sync_or_remove`, for a file that is open."""
+    try:
+        sync(fd)
+    except OSError:
+        with contextlib.suppress(OSError):
+            if os.path.samestat(path.lstat(), os.fstat(fd)):
+                path.unlink()
+        raise
 
 
 def fsync_dir(path: Path) -> None:

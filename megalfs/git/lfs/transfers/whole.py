@@ -14,14 +14,14 @@ import hashlib
 import logging
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.engine.disk.files import SYNCED_SINGLY_MAX, call_libc, sync_or_remove, write_all
+from megalfs.engine.disk.files import SYNCED_SINGLY_MAX, sync_many, sync_or_remove_open, write_all
 from megalfs.engine.disk.stamp import ChangedError
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.protocol.link import S3_SCHEME
@@ -248,20 +248,14 @@ class WholeDownloads:
 
 
 def _sync(paths: Sequence[Path]) -> None:
-    synced: set[Path] = set()
-    is_together = len(paths) > SYNCED_SINGLY_MAX
-    for path in paths:
-        if path.parent not in synced:
-            try:
-                with suppress(FileNotFoundError), path.open("rb") as file:
-                    # After one error, the next syncfs would succeed.
-                    is_together = is_together and call_libc("syncfs", file.fileno()) == 0
-                    if is_together:
-                        synced.add(path.parent)
-                    else:
-                        sync_or_remove(path)
-            except OSError as error:
-                log.warning("cannot sync %s: %s", path, error)
+    """Syncs objects, and removes those whose bytes the disk has lost."""
+
+    def failed(path: Path | None, error: OSError) -> None:
+        if path is not None and not isinstance(error, FileNotFoundError):
+            log.warning("cannot sync %s: %s", path, error)
+
+    files = ((path.parent, path, None) for path in paths)
+    sync_many(files, is_together=len(paths) > SYNCED_SINGLY_MAX, failed=failed, sync_one=sync_or_remove_open)
 
 
 async def _save(wanted: _Wanted, heard: Callable[[], None], response: ClientResponse) -> bytes:
