@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
+from megalfs.engine.net.failing_sources import FailingSources
 from megalfs.engine.pull.request import PullRequest
 from megalfs.errors import MegalfsError, TemporaryError
 
@@ -17,24 +17,22 @@ class LostOrigins:
     """One for each command. Files with the same hosts as origins count together."""
 
     def __init__(self) -> None:
-        self._failures: Counter[frozenset[str]] = Counter()
-        self._errors: dict[frozenset[str], MegalfsError] = {}
+        self._failing = FailingSources()
 
     def delivered(self, request: PullRequest) -> None:
         """Notes a file that an origin has sent."""
-        if self._failures:
-            self._failures.pop(_hosts(request), None)
+        if self._failing:
+            self._failing.answered(_hosts(request))
 
     def failed(self, request: PullRequest, error: MegalfsError) -> None:
         """Notes a file that no source has sent."""
         if isinstance(error, TemporaryError) and (hosts := _hosts(request)):
-            self._failures[hosts] += 1
-            self._errors[hosts] = error
+            self._failing.unanswered(hosts, error)
 
     def cause(self, request: PullRequest) -> MegalfsError | None:
         """The last error of a request's origins, if they are given up."""
-        hosts = _hosts(request) if self._failures else frozenset()
-        return self._errors[hosts] if self._failures[hosts] >= FAILURES_MAX else None
+        failures = self._failing.of(_hosts(request)) if self._failing else None
+        return failures.error if failures is not None and failures.count >= FAILURES_MAX else None
 
 
 def without_origins(request: PullRequest) -> PullRequest:

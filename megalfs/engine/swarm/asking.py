@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.failing_sources import OF_PROCESS
 from megalfs.engine.net.threads import DaemonPool
 from megalfs.engine.protocol.sources import place_of
 from megalfs.engine.swarm.peers import OverdueError, Peers
@@ -28,31 +29,32 @@ BUCKET_S = 10.0
 class BucketLookups:
     """The threads for one bucket's lookups. A lookup that hangs runs on for two minutes after it is cancelled."""
 
-    def __init__(self) -> None:
+    def __init__(self, bucket: str) -> None:
+        self._bucket = bucket
         self._pool = DaemonPool(BUCKET_REQUESTS_MAX)
-        self._silent_since = math.inf
 
     def is_overdue(self, waited_s: float) -> bool:
         """Whether to stop waiting. The wait of earlier lookups counts, so a dead bucket delays only the first files."""
-        return max(waited_s, time.monotonic() - self._silent_since) > BUCKET_S
+        silence = OF_PROCESS.of(self._bucket)
+        return waited_s > BUCKET_S or (silence is not None and time.monotonic() - silence.first_at > BUCKET_S)
 
     async def run(self, look_up: Callable[[], T]) -> T:
         """Runs a lookup in a thread."""
 
         def timed() -> T:
-            self._silent_since = min(self._silent_since, time.monotonic())
+            OF_PROCESS.unanswered(self._bucket)
             try:
                 return look_up()
             finally:
-                self._silent_since = math.inf
+                OF_PROCESS.answered(self._bucket)
 
         return await self._pool.run(timed)
 
 
 @lru_cache(maxsize=64)
-def lookups_of(_bucket: str) -> BucketLookups:
+def lookups_of(bucket: str) -> BucketLookups:
     """The lookups of this process at a bucket."""
-    return BucketLookups()
+    return BucketLookups(bucket)
 
 
 async def ask_all(

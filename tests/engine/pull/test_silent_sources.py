@@ -468,7 +468,7 @@ def test_a_file_comes_from_a_web_server_if_the_bucket_hangs(tmp_path, hanging):
 
 def test_a_bucket_is_overdue_for_later_files_until_it_answers(monkeypatch):
     monkeypatch.setattr("megalfs.engine.swarm.asking.BUCKET_S", PATIENCE_S)
-    lookups, answers = BucketLookups(), threading.Event()
+    lookups, answers = BucketLookups("s3://silent"), threading.Event()
 
     async def run():
         first = asyncio.create_task(lookups.run(answers.wait))

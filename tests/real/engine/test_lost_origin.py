@@ -31,7 +31,7 @@ COUNT = 60
 @pytest.fixture
 def origin(tmp_path, monkeypatch):
     monkeypatch.setattr("megalfs.engine.pull.blob.stream.RETRY_S", 0.001)
-    monkeypatch.setattr("megalfs.engine.pull.blob.stream._failed_at", {})
+    monkeypatch.setattr("megalfs.engine.net.failing_sources.OF_PROCESS._rows", {})
     monkeypatch.setenv("MEGALFS_DISCOVER", "false")
 
     class Handler(BaseHTTPRequestHandler):

@@ -20,6 +20,7 @@ from msgspec import Struct, field
 
 from megalfs.buffers import is_hole
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.failing_sources import OF_PROCESS
 from megalfs.engine.net.limiter import Limiter
 from megalfs.engine.net.peer.sinks import Fill, GranuleBuffer, LaneReporter, Receiver
 from megalfs.engine.net.threads import in_daemon_thread
@@ -86,18 +87,16 @@ class PlainSource(Struct, frozen=True):
     private: SigningKey | None = None  # authenticates this node to a peer
 
 
-_failed_at: dict[str, float] = {}  # by host and port, in this process
-
-
 def note_failure(url: str, error: MegalfsError) -> None:
     """Remembers an origin's error, if its other files would fail too."""
     if error.is_retryable:
-        _failed_at[urlsplit(url).netloc] = time.monotonic()
+        OF_PROCESS.unanswered(urlsplit(url).netloc)
 
 
 def has_failed(url: str) -> bool:
     """Whether the host of an origin has failed lately. Other sources are then tried first."""
-    return time.monotonic() < _failed_at.get(urlsplit(url).netloc, -FAILED_S) + FAILED_S
+    failures = OF_PROCESS.of(urlsplit(url).netloc)
+    return failures is not None and time.monotonic() < failures.last_at + FAILED_S
 
 
 class PlainPull(Struct):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from megalfs.engine.net import reach
+from megalfs.engine.net.failing_sources import FailingSources
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.net.web.s3 import Bucket
@@ -63,12 +64,12 @@ class OverdueServers:
     def __init__(self, client: LfsClient) -> None:
         self._no_prompt = client.no_prompt
         self._answer_counts: Counter[str] = Counter()
-        self._overdue: set[str] = set()
+        self._overdue = FailingSources()
 
     def heard(self, server: str) -> None:
         """Notes an answer, or a part of one."""
         self._answer_counts[server] += 1
-        self._overdue.discard(server)
+        self._overdue.answered(server)
 
     def clear(self) -> None:
         """Gives all servers another chance."""
@@ -76,13 +77,13 @@ class OverdueServers:
 
     async def wait(self, server: str, work: asyncio.Task[object]) -> bool:
         """Waits for work while its server is heard, or the user types a login. False if the server is overdue."""
-        while server not in self._overdue:
+        while self._overdue.of(server) is None:
             count, had_prompt = self._answer_counts[server], not self._no_prompt.is_set()
             if (await asyncio.wait({work}, timeout=PATIENCE_S))[0]:
                 return True
             is_silent = count == self._answer_counts[server] and self._no_prompt.is_set() and not had_prompt
-            if is_silent and server not in self._overdue:
-                self._overdue.add(server)
+            if is_silent and self._overdue.of(server) is None:
+                self._overdue.unanswered(server)
                 log.warning("%s has not answered in time; trying other sources", server)
         return False
 
