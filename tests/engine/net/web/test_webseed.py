@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler
+from urllib.parse import urlsplit
 
 import pytest
 from adversaries import Origin as Server
@@ -12,8 +14,9 @@ from adversaries import plain_origin
 from scripted_server import serving
 
 from megalfs.engine.net import reach
+from megalfs.engine.net.web.proxy import Proxy
 from megalfs.engine.net.web.webseed import Origin
-from megalfs.errors import MegalfsError, OriginRefusedError, RemoteProtocolError
+from megalfs.errors import MegalfsError, OriginRefusedError, RemoteProtocolError, UsageError
 
 CONTENT = bytes(range(256)) * 1000
 
@@ -121,3 +124,23 @@ def test_a_resumed_stream_names_the_end_of_its_range(server: Server) -> None:
     with closing(Origin(server.url("/model"), proxies={})) as origin:
         assert b"".join(block for _, block in origin.stream(1000, len(CONTENT))) == CONTENT[1000:]
     assert [each.range for each in server.asked] == [f"bytes=1000-{len(CONTENT) - 1}"]
+
+
+# A proxy's password may contain any character, and no error shows it.
+
+
+ORIGIN = urlsplit("http://models.example/m")
+
+
+@pytest.mark.parametrize("password", ["se/cret", "12#cret", "se?cret", "se[cret", "se@cret", "sé cret"])
+def test_a_password_with_special_characters_is_sent_whole(password: str) -> None:
+    proxy = Proxy.of(ORIGIN, {"http": f"http://me:{password}@proxy:3128/"})
+    assert (proxy.host, proxy.port) == ("proxy", 3128)
+    assert base64.b64decode(proxy.headers["Proxy-Authorization"].split()[1]).decode() == f"me:{password}"
+
+
+@pytest.mark.parametrize("text", ["socks5://me:hidden/x@proxy:1", "me:hidden#x@proxy:port", "me:hidden@[::1"])
+def test_an_invalid_proxy_is_named_without_its_password(text: str) -> None:
+    with pytest.raises(UsageError) as raised:
+        Proxy.of(ORIGIN, {"http": text})
+    assert "hidden" not in raised.value.line
