@@ -75,7 +75,7 @@ print(sorted(set({HEAVY!r}) & set(sys.modules)))
         [sys.executable, "-c", code], capture_output=True, text=True, env=environment(tmp_path), check=True
     )
     version, heavy = done.stdout.splitlines()
-    assert re.fullmatch(r"megalfs \d+\.\d+\.\d+", version)
+    assert re.fullmatch(r"megalfs \d+\.\d+\.\d+(\.dev\d+)?", version)
     assert heavy == "[]"
     assert all(map(find_spec, HEAVY))
 

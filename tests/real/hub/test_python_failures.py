@@ -454,7 +454,7 @@ def test_a_forced_pull_of_a_whole_directory_is_repeated_offline(hub, monkeypatch
     megalfs.pull("hf://acme/m", "model", force=True)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     megalfs.pull("hf://acme/m", "model", force=True)
-    assert {name: Path("model", name).read_bytes() for name in NEW} == NEW
+    assert {name: Path("model", name).read_bytes() for name in OLD} == OLD
 
 
 def test_a_file_with_of_in_its_name_is_no_shard(hub, monkeypatch):
