@@ -1,4 +1,4 @@
-"""Checks the import rules of DESIGN.md section 2, a few conventions, and that documents match the code."""
+"""Checks the import rules of DESIGN.md section 1, a few conventions, and that documents match the code."""
 
 from __future__ import annotations
 
@@ -291,7 +291,7 @@ def test_tests_never_sleep() -> None:
 
 DOCUMENTS = [
     *sorted(REPOSITORY.glob("*.md")),
-    *sorted((REPOSITORY / "docs").glob("*.md")),
+    *sorted((REPOSITORY / "docs").rglob("*.md")),
     *sorted((REPOSITORY / "bench").glob("*.md")),
     *sorted((REPOSITORY / "tests").glob("*.md")),
 ]
@@ -301,8 +301,15 @@ DESIGN = (REPOSITORY / "DESIGN.md").read_text(encoding="utf-8")
 def test_link_targets_in_documents_exist() -> None:
     for document in DOCUMENTS:
         text = document.read_text(encoding="utf-8")
-        for target in re.findall(r"\]\((?!https?:|#)([^)#]+)", text):
-            assert (document.parent / target).exists(), f"{document.name} links to {target}"
+        for name, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", text):
+            target = document.parent / name if name else document
+            assert target.exists(), f"{document.name} links to {name}"
+            assert not anchor or anchor in anchors_of(target), f"{document.name} links to {name}#{anchor}"
+
+
+def anchors_of(document: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.+)", document.read_text(encoding="utf-8"), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
 def test_commands_in_documents_exist() -> None:
@@ -337,7 +344,7 @@ def test_scripts_page_lists_every_exit_code() -> None:
 
 
 def test_design_lists_the_folders() -> None:
-    """Section 2 of DESIGN.md: every package and every folder of the repository, with a line each."""
+    """Section 1 of DESIGN.md: every package and every folder of the repository, with a line each."""
     listed, parents = set(), [""]
     for indent, name in re.findall(r"^    ( *)([a-z0-9_]+/) ", DESIGN, re.MULTILINE):
         parents[len(indent) // 2 + 1 :] = [parents[len(indent) // 2] + name]
