@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from megalfs.engine.store.root import Root
 
 LOOK_S = 2.0
+NAMED_MAX = 8  # machines that are listed for the most common version
 
 
 def add_commands(commands: Commands) -> None:
@@ -124,6 +125,8 @@ def _fleet(context: Context) -> int:
         for model in document["models"]:
             if _is_wanted(names, model["name"]):
                 ui.result(_model_line(model, states[model["name"]]))
+        for line in _version_lines(document["nodes"]):
+            ui.result(line)
         for each in document["findings"]:
             what = f"{each['name']}: " if each["name"] else ""
             hint = f"; {each['hint']}" if each["hint"] else ""
@@ -205,6 +208,20 @@ def _model_line(model: dict[str, Any], states: list[str]) -> str:
         datetime.fromtimestamp(model["seq"]).astimezone().strftime("%Y-%m-%d %H:%M") if model["seq"] else "-"
     )
     return f"{model['name']}  {states.count('ready')} of {len(states)}  {size_text(model['size'])}  {date}"
+
+
+def _version_lines(nodes: list[dict[str, Any]]) -> Iterator[str]:
+    """One line for each version of megalfs, the rarest first."""
+    machines: dict[str, list[str]] = {}
+    for node in nodes:
+        version = node.get("version") or "unknown (0.1.0 there or on the tracker)"
+        machines.setdefault(version, []).append(node["name"])
+    groups = sorted(machines.items(), key=lambda each: len(each[1]))
+    for version, names in groups:
+        if names is groups[-1][1] and len(names) > NAMED_MAX:
+            yield f"megalfs {version} on {'the other' if len(groups) > 1 else 'all'} {len(names)} machines"
+        else:
+            yield f"megalfs {version} on {', '.join(names)}"
 
 
 def _ask(context: Context) -> dict[str, Any]:

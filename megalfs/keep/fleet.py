@@ -50,6 +50,7 @@ from megalfs.keep.core.fleet import (
     sentence,
 )
 from megalfs.keep.core.keep import without_channel
+from megalfs.version import __version__
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
@@ -187,7 +188,7 @@ class FleetService:
                 self._last = MachineState(
                     name=host_name(), at=str(next(iter(self._node.own_addresses()), "")),
                     rack=self._node.settings.rack, rate_in=rates[0], rate_out=rates[1],
-                    kept=keeping.kept, disk=keeping.disk,
+                    kept=keeping.kept, disk=keeping.disk, version=__version__,
                     troubles=tuple(each.shortened() for each in self._troubles())[-TROUBLES_MAX:],
                 )  # fmt: skip
                 interval_s = await self._report_to_all(self._last)
@@ -391,6 +392,7 @@ def _as_document(known: _Known) -> dict[str, object]:
             {
                 "name": state.name, "rack": state.rack, "at": state.at, "seen": round(each.seen_s, 1),
                 "in": state.rate_in, "out": state.rate_out, "disk": to_builtins(state.disk),
+                "version": state.version or None,
                 "kept": [
                     {
                         "name": kept.name, "seq": kept.seq, "have": kept.have, "state": kept.state, "bytes": kept.done,

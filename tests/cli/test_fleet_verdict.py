@@ -23,8 +23,9 @@ from megalfs.keep.fleet import FleetService
 READY = Kept(name="m", path="/m", state="ready")
 
 
-def report(node: PeerNode, name: str, *kept: Kept, ago_s: float = 0.0) -> None:
-    state = MachineState(name=name, at=name, kept=kept, disk=Disk(path="/", total=1, free=1, ours=1))
+def report(node: PeerNode, name: str, *kept: Kept, ago_s: float = 0.0, version: str = "") -> None:
+    disk = Disk(path="/", total=1, free=1, ours=1)
+    state = MachineState(name=name, at=name, kept=kept, disk=disk, version=version)
     node.services[0]._fleet.put(NodeKey(bytes(32)), state, now=node.now() - ago_s)
 
 
@@ -100,3 +101,19 @@ def test_a_node_without_trackers_does_not_hide_the_tracker_beside_it(tmp_path: P
                 node.store.root.processes.clear_node()
 
     asyncio.run(run())
+
+
+def test_each_machines_version_is_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    async def run() -> None:
+        async with running(tmp_path, services=[FleetService], is_tracker=True) as tracker:
+            report(tracker, "old", READY)
+            for number in range(11):
+                report(tracker, f"gpu{number}", READY, version="0.3.0" if number < 2 else "0.2.0")
+            assert await fleet(tmp_path, "--tracker", url(tracker)) == 0
+
+    asyncio.run(run())
+    assert capsys.readouterr().out.splitlines()[2:] == [
+        "megalfs unknown (0.1.0 there or on the tracker) on old",
+        "megalfs 0.3.0 on gpu0, gpu1",
+        "megalfs 0.2.0 on the other 9 machines",
+    ]

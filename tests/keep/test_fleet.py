@@ -13,6 +13,8 @@ from machines import Lan, lan
 from processes import Megalfs, ask, free_port, wait_until
 from warm import pid_of
 
+from megalfs.version import __version__
+
 __all__ = ["lan"]
 
 HOSTILE = "<img/src=x/onerror=document.title=1>"
@@ -37,7 +39,7 @@ def test_a_tracker_shows_the_fleet(new_node: Callable[[str], Megalfs]) -> None:
     missing = laptop.run(*asked)
     assert (missing.code, "/laptop/word" in missing.err) == (3, True)
     shutil.copy(head.directory / "word", laptop.directory)
-    laptop.ok(*asked)
+    assert f"\nmegalfs {__version__} on " in laptop.ok(*asked).out
     login = base64.b64encode(b"any:let-me-look").decode()
     assert ask(tracker.address, "/", {"Authorization": f"Basic {login}"}).status == 200
 

@@ -57,6 +57,7 @@ class MachineState(Struct, frozen=True, kw_only=True):
 
     Attributes:
         left: the number of kept names that were omitted because of the tracker's limit.
+        version: of megalfs. Version 0.1.0 neither reports it nor passes it on.
     """
 
     name: Word
@@ -68,6 +69,7 @@ class MachineState(Struct, frozen=True, kw_only=True):
     disk: Disk
     troubles: Annotated[tuple[Trouble, ...], Meta(max_length=TROUBLES_MAX)] = ()
     left: int = 0
+    version: Word = ""
 
     def shortened(self, names_max: int) -> MachineState:
         """Cuts the report to a tracker's limit of names, preferring names that need attention."""
