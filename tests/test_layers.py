@@ -346,7 +346,7 @@ def test_scripts_page_lists_every_exit_code() -> None:
 def test_design_lists_the_folders() -> None:
     """Section 1 of DESIGN.md: every package and every folder of the repository, with a line each."""
     listed, parents = set(), [""]
-    for indent, name in re.findall(r"^    ( *)([a-z0-9_]+/) ", DESIGN, re.MULTILINE):
+    for indent, name in re.findall(r"^    ( *)([a-z0-9_]+/) ", DESIGN.partition("## 2.")[0], re.MULTILINE):
         parents[len(indent) // 2 + 1 :] = [parents[len(indent) // 2] + name]
         listed.add(parents[-1])
     packages = {f"{path.parent.relative_to(REPOSITORY)}/" for path in PACKAGE.rglob("__init__.py")}
