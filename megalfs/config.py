@@ -580,7 +580,7 @@ _SECTIONS: dict[str, dict[str, Key]] = {
         ),
         "cluster_secret": Key(
             """A file with the cluster's secret, the same on each machine. `megalfs auth new-cluster FILE` writes it.
-            Machines with the secret trust each other, and may read each other's private data. If the file has
+            Machines with the secret may read each other's private data. Names still need trusted_keys. If the file has
             several lines, the node authenticates with the first and accepts all. "": no cluster.""",
             _secret_file,
         ),
@@ -609,8 +609,7 @@ _SECTIONS: dict[str, dict[str, Key]] = {
         ),
         "proof": Key(
             """With "auto", a pull skips the SHA-256 of a whole file only if a trusted key signed its manifest. Every
-            chunk is still hashed with BLAKE3. With "always" it checks every SHA-256, at about 0.3 CPU seconds per
-            GiB.""",
+            chunk is still hashed with BLAKE3. With "always" it checks every SHA-256.""",
             _one_of(*get_args(Proof)),
         ),
     },
@@ -621,7 +620,7 @@ _SECTIONS: dict[str, dict[str, Key]] = {
     },
     "limits": {
         "limit_up": _rate('Bytes per second sent to all peers together, such as "200M". "": no limit.'),
-        "limit_down": _rate("Bytes per second received from all peers and origins together."),
+        "limit_down": _rate("Bytes per second received from all peers and origins together, as compressed."),
         **{
             f"limit_{way}_{place}": _rate(f"Bytes per second {what}, within limit_{way}.")
             for way, verb in (("up", "to"), ("down", "from"))
