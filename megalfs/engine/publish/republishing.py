@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STILL_S = 10.0
+# A little less than half: a trainer removes the older of two checkpoints, which may be slightly larger.
+BYTES_SHARE_MIN = 0.45
 
 
 class _View(Struct, frozen=True):
@@ -37,6 +39,10 @@ class _View(Struct, frozen=True):
     device: int = 0
     files: dict[str, Stamp] = {}
     fault: str = ""
+
+    @property
+    def size(self) -> int:
+        return sum(stamp.size for stamp in self.files.values())
 
 
 class Republisher:
@@ -109,9 +115,8 @@ class Republisher:
         again = "if that is intended, start seed again"
         if view.device != before.device:
             raise PolicyError(f"it is on another device than before; {again}")
-        lost = len(before.files.keys() - view.files.keys())
-        if 2 * lost > len(before.files):
-            raise PolicyError(f"it lost more than half of its files ({lost} of {len(before.files)}); {again}")
+        if "" not in view.files and view.size < BYTES_SHARE_MIN * before.size:
+            raise PolicyError(f"it lost more than half of its {before.size} bytes; {again}")
 
     def _confirm(self) -> None:
         """Raises unless all files are as at the last poll."""

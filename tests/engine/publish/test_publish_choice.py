@@ -172,6 +172,29 @@ def test_watch_waits_until_changes_stop_and_publishes_all_or_nothing(store: Stor
     assert [store.holds(each.oid) for each in versions] == [False, True, True]
 
 
+@pytest.mark.parametrize("is_seen_between", [False, True])
+def test_watch_follows_a_trainer_that_rotates_its_checkpoints(
+    store: Store, tmp_path: Path, is_seen_between: bool
+) -> None:
+    top = fill(tmp_path / "run", "checkpoint-100/model", "checkpoint-100/optimizer+")
+    watched = Republisher(store, top)
+    fill(top, "checkpoint-200/model", "checkpoint-200/optimizer")
+    if is_seen_between:
+        assert [entry.files for entry in poll(watched, 100, 110)] == [4]
+    shutil.rmtree(top / "checkpoint-100")
+    assert [entry.files for entry in poll(watched, 120, 130)] == [2]
+
+
+def test_watch_counts_bytes_instead_of_files(store: Store, tmp_path: Path) -> None:
+    top = fill(tmp_path / "run", *"abcd", "weights" * 9)
+    watched = Republisher(store, top)
+    for name in "abc":
+        (top / name).unlink()
+    assert [entry.files for entry in poll(watched, 100, 110)] == [2]
+    (fill(top, "e", "f") / ("weights" * 9)).unlink()
+    assert not poll(watched, 120, 130)
+
+
 @pytest.mark.parametrize("reason", ["gone", "empty", "more than half", "another device", "unpublished"])
 def test_watch_keeps_the_old_version(
     store: Store,
