@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from megalfs.engine.disk.files import kind_of, map_os_errors, rename_new
 from megalfs.engine.disk.stamp import ChangedError, stamp_of
-from megalfs.engine.protocol.pathrules import escape_for_terminal, path_fault
+from megalfs.engine.protocol.pathrules import escape_for_terminal, is_set_aside, path_fault
 from megalfs.errors import MegalfsError, PolicyError
 
 if TYPE_CHECKING:
@@ -73,6 +73,8 @@ def give_name(
 
 def in_the_way(target: Path) -> PolicyError:
     """The error for a target that the user created, or edited after it was pulled."""
+    if is_set_aside(target.name):
+        return PolicyError(f"{str(target)!r} was set aside, and is never overwritten", hint="move it away")
     return PolicyError(
         f"{str(target)!r} exists, and its bytes were never published or pulled",
         hint="--force replaces it, -o DEST writes elsewhere",

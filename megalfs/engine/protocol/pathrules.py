@@ -36,6 +36,7 @@ _SHORT_NAMES = re.compile(
 )
 # A repository's own directory may name programs, which the next `git status` there runs.
 _GIT_DIRECTORY = re.compile(r"(?:\.git|git~[1-9])\Z")
+_SET_ASIDE = re.compile(r"\.before-[0-9a-f]{12}(?:-[0-9]+)?\Z")
 
 
 def name_fault(name: str) -> str | None:
@@ -116,6 +117,19 @@ def _describe_clash(file: str, other: str) -> str:
     if other.count("/") > file.count("/"):
         second = f"a directory of {second}"
     return f"{second} and {first} collide on some file systems, which ignore case or Unicode form"
+
+
+def set_aside_name(name: str, oid: str, number: int = 1) -> str:
+    """The name that a file gets when it is in a pull's way. A higher number gives another one."""
+    suffix = f".before-{oid[:12]}" + (f"-{number}" if number > 1 else "")
+    while len(name.encode("utf-8", "surrogateescape")) + len(suffix) > NAME_BYTES_MAX:
+        name = name[:-1]
+    return name + suffix
+
+
+def is_set_aside(name: str) -> bool:
+    """Whether a name has the form of `set_aside_name`."""
+    return ".before-" in name and _SET_ASIDE.search(name) is not None
 
 
 def escape_for_terminal(text: str) -> str:

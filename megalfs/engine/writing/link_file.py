@@ -28,6 +28,7 @@ from megalfs.engine.disk.files import (
 )
 from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, stamp_of
 from megalfs.engine.disk.target import check_target
+from megalfs.engine.disk.written import mark_written
 from megalfs.engine.writing.journal import journal
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 
@@ -64,7 +65,7 @@ def link_file(
     *,
     mode: LinkMode,
     to_work_tree: bool,
-    replace: bool,
+    replace: bool | Callable[[], bool],
     stamp: Stamp | None = None,
     durable: bool = False,
     syncs_name: bool = True,
@@ -76,7 +77,7 @@ def link_file(
     Args:
         mode: `auto` follows the policy above; `reflink` fails if the file system has no reflinks.
         to_work_tree: users and programs may edit the target.
-        replace: replace an existing regular file.
+        replace: replace an existing regular file. A function is asked when the new file is complete.
         stamp: the stamp of the source when its content was known.
         durable: the bytes, and then the name, survive a power cut.
         syncs_name: False if the caller syncs the directory after many files.
@@ -101,7 +102,7 @@ def link_file(
             if durable and linked in {Linked.COPY, Linked.REFLINK}:
                 _sync(beside)
             made = Stamp.of(beside.lstat())
-            if replace:
+            if replace() if callable(replace) else replace:
                 beside.replace(target)
             else:
                 rename_new(beside, target)
@@ -227,6 +228,8 @@ def _reflink(source: Path | str, target: Path | str, dir_fd: int | None = None) 
             if error.errno not in _NO_REFLINK:
                 raise
             return False
+        else:
+            mark_written(new, Stamp.of_fd(new))
         finally:
             os.close(new)
     finally:
@@ -246,6 +249,7 @@ def copy_file(source: Path, target: Path, progress: Callable[[int], None] | None
         new = _create(target, fd)
         try:
             _copy_bytes(fd, new, before.size, progress)
+            mark_written(new, Stamp.of_fd(new))
         except BaseException:
             target.unlink()
             raise

@@ -55,6 +55,7 @@ from megalfs.engine.disk.partial_state import (
 from megalfs.engine.disk.stamp import Stamp
 from megalfs.engine.disk.target import check_target, give_name, held_path
 from megalfs.engine.disk.write_behind import WriteBehind
+from megalfs.engine.disk.written import mark_written
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.bitfield import Bitfield, Run, runs_of
 from megalfs.engine.store.verify import ChunkReader
@@ -557,6 +558,7 @@ class Partial:
             is_nfs = is_on_nfs(self.fd, os.fstat(self.fd).st_dev)
             if durable or is_nfs:
                 self._behind.finish()
+            mark_written(self.fd, Stamp.of_fd(self.fd))
             moved = (self.fd, *fds) if is_nfs or is_on_fuse(self.fd) else ()
             give_name(self._part_name, self.target, replace=replace, dir_fd=self._directory_fd, fds=moved)
             if durable:

@@ -30,6 +30,7 @@ from megalfs.engine.disk.files import (
 )
 from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular
 from megalfs.engine.disk.target import check_target, give_name
+from megalfs.engine.disk.written import mark_written
 from megalfs.engine.formats.manifest_fields import SEGMENT_BYTES
 from megalfs.engine.publish.ingest import hash_file
 from megalfs.engine.store.blobs import HashedFile
@@ -53,7 +54,7 @@ _NEW = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class NewFile(Struct, frozen=True):
-    """A small file to write. Its bytes are proven. `may_replace` is asked if a regular file is in its way."""
+    """A small file to write. Its bytes are proven. `may_replace` is asked about a file in its way, and may move it."""
 
     target: Path
     oid: Oid
@@ -221,7 +222,8 @@ def _write(part: _TemporaryFile) -> Stamp:
                     f"the disk changed the bytes of {str(file.target)!r}", hint="check the disk"
                 )
         part.mode = (found := os.fstat(fd)).st_mode
-        return Stamp.of(found)
+        mark_written(fd, stamp := Stamp.of(found))
+        return stamp
     finally:
         os.close(fd)
 
