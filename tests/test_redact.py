@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 
 import pytest
+from processes import Megalfs
 
 from megalfs.engine.protocol.refusals import refusal_of
 from megalfs.errors import MegalfsError, StoreError
@@ -69,3 +70,16 @@ def test_tokens_are_left_out(text: str) -> None:
 )
 def test_a_peer_is_told_no_path(text: str, told: str) -> None:
     assert refusal_of(StoreError(text))[1] == told
+
+
+@pytest.mark.parametrize("flags", [(), ("--json",)])
+def test_config_show_prints_no_secret(megalfs: Megalfs, flags: tuple[str, ...]) -> None:
+    megalfs.environ |= {
+        "MEGALFS_ORIGINS": "https://origin/{oid}?token=SECRET",
+        "MEGALFS_ETHEREUM": "https://provider/v2/SECRET-in_a-few_short-runs",
+        "MEGALFS_KEEP_HOOK": "curl https://ann:SECRET@server/reload",
+    }
+    shown = megalfs.ok("config", "show", *flags)
+    assert "SECRET" not in shown.out.replace("CLUSTER_SECRET", "") + shown.err
+    assert "https://origin/{oid}" in shown.out
+    assert "origins is shown without" in shown.err

@@ -263,3 +263,20 @@ def test_settings_saved_as_txt_get_a_warning(tmp_path: Path) -> None:
 def test_a_cluster_secret_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "secret").write_bytes(f"{'ab' * 32}\r\n".encode(encoding))
     assert read_secrets(str(tmp_path / "secret")) == (b"\xab" * 32,)
+
+
+@pytest.mark.parametrize(
+    "text", ["peers = " + "[" * 5000, "a = " + "{a=" * 5000, "a." * 400_000 + "a = 1", "a = " + "9" * 5000],
+    ids=["lists", "tables", "keys", "digits"],
+)  # fmt: skip
+def test_a_file_that_would_exhaust_the_parser_is_refused(tmp_path: Path, text: str) -> None:
+    with pytest.raises(ConfigError, match=r"nested too deeply|digits"):
+        load(flags={}, environ={}, files=[_write(tmp_path / "config.toml", text)])
+
+
+def test_a_node_warns_of_mistyped_variables(megalfs: Megalfs) -> None:
+    mistyped = {"MEGALFS_ALLOWED_KEYS": str(KEY), "MEGALFS_allow_keys": str(KEY)}
+    megalfs.environ |= mistyped | {"MEGALFS_TRACKER_SERVICE_HOST": "a", "MEGALFS_PORT": "tcp://a:1"}
+    said = megalfs.serve("node", "start").err
+    assert re.findall(r"(\w+) is not a setting.*MEGALFS_ALLOW_KEYS", said) == list(mistyped)
+    assert not re.search("SERVICE_HOST|MEGALFS_PORT", said)

@@ -14,6 +14,7 @@ from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.path_marks import pulled_at
 from megalfs.engine.swarm.announcer import Announcer
 from megalfs.engine.swarm.calls import Asker, Calls
 from megalfs.engine.swarm.questions import (
@@ -90,6 +91,8 @@ class NameAnswers:
     def meaning_of(self, digits: str, asker: NodeKey | None) -> Meant:
         """Returns the blob whose oid starts with `digits`, and its local file name. Blocks.
 
+        The name that a pull gave a file is private: other nodes than ours get the oid instead.
+
         Raises:
             NotFoundError: no blob that `asker` may read matches, or several do.
         """
@@ -98,6 +101,8 @@ class NameAnswers:
         if blob is None:
             raise NotFoundError(f"{len(found) or 'no'} blobs begin with {digits} here")
         paths = [*blob.directories, *(place.path for place in blob.places)]
+        if asker != self._own_key and not self._cluster.has(asker):
+            paths = [path for path in paths if pulled_at(self._store.root, path) != blob.oid]
         name = paths[0].name if paths else str(blob.oid)
         return Meant(str(blob.oid), name, "tree" if blob.directories else "blob")
 

@@ -218,3 +218,11 @@ def test_status_routes_answer_only_local_clients(lan: Lan) -> None:
         assert bob.ok(f"{ask} http://ann:7427{path}").out == "401", path
         assert ann.ok(f"{ask} http://127.0.0.1:7427{path}").out == "200", path
     assert bob.ok(f"{ask} http://ann:7427/healthz").out == "200"
+
+
+def test_a_stranger_does_not_learn_the_name_that_a_puller_gave(stage: Stage, node: Running) -> None:
+    puller, oid = stage.node("discreet"), hashlib.sha256(SMALL).hexdigest()
+    puller.ok("pull", oid, "--peer", node.address, "--no-discover", "-o", "for-acme.bin")
+    server = puller.serve("node", "start")
+    assert ask(node.address, f"/v1/file/{oid[:12]}/manifests").json()["name"] == "small.bin"
+    assert ask(server.address, f"/v1/file/{oid[:12]}/manifests").json()["name"] == oid
