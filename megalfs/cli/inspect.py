@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from megalfs.cli.arguments import add_command
 from megalfs.cli.ui import count_text, size_text
 from megalfs.errors import NotFoundError, PolicyError, UsageError
-from megalfs.hub.cache.owner import HUB_CLIENTS
 
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
@@ -202,6 +201,7 @@ def _rm(context: Context) -> int:
     from megalfs.cli.keep import warn_if_kept
     from megalfs.engine.pull.targets import to_remove
     from megalfs.engine.writing.removing import remove
+    from megalfs.hub.cache.owner import HUB_CLIENTS
 
     ui, args = context.ui, context.args
     with context.store(create=False) as store:
@@ -252,6 +252,7 @@ def _refuse_original(store: Store, target: str) -> None:
     from megalfs.engine.publish.unpublishing import first_original
     from megalfs.engine.pull.targets import to_remove
     from megalfs.engine.writing.removing import remove
+    from megalfs.hub.cache.owner import HUB_CLIENTS
 
     doomed = remove(store, to_remove(store, target), HUB_CLIENTS, is_forced=True, is_dry=True).places
     if (original := first_original(store, doomed)) is not None:
