@@ -18,14 +18,13 @@ from msgspec import Struct
 from megalfs.engine.chunk.one_segment import one_segment_manifests
 from megalfs.engine.disk.claim import PART_SUFFIX, hide_from_git
 from megalfs.engine.disk.files import (
-    NO_SYNC,
-    call_libc,
     drop_cached,
     map_os_errors,
     mapped_error,
     nonce,
     rename_new,
     sync,
+    sync_many,
     write_all,
 )
 from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular
@@ -120,7 +119,7 @@ def record_group(store: Store, files: Sequence[HashedFile], *, syncs: bool = Fal
     if syncs:
         with map_os_errors("cannot sync what was pulled"):
             try:
-                _sync((each.stamp.dev, each.path, None) for each in files)
+                sync_many(((each.stamp.dev, each.path, None) for each in files), is_together=True)
             except OSError:
                 for each in files:
                     with suppress(OSError), Path(each.path).open("rb") as file:
@@ -159,7 +158,9 @@ def _make(
     try:
         written = _each(parts, partial(_link_or_write, GroupLinker()), "cannot write beside", errors)
         if durable:
-            _sync((stamp.dev, part.name, part.dir_fd) for part, stamp in written.items())
+            sync_many(
+                ((stamp.dev, part.name, part.dir_fd) for part, stamp in written.items()), is_together=True
+            )
         named = _each(written, lambda part: _name(part, written[part]), "cannot finish", errors)
         if durable:
             for fd in {part.dir_fd for part in parts}:
@@ -226,25 +227,6 @@ def _write(part: _TemporaryFile) -> Stamp:
         return stamp
     finally:
         os.close(fd)
-
-
-def _sync(files: Iterable[tuple[int, str, int | None]]) -> None:
-    """Waits until files (device, name, directory) are on the disk: one call for each file system that has syncfs."""
-    synced: set[int] = set()
-    for device, name, dir_fd in files:
-        if device in synced:
-            continue
-        fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=dir_fd)
-        try:
-            code = call_libc("syncfs", fd)
-            if code == 0:
-                synced.add(device)
-            elif code in NO_SYNC:
-                sync(fd)
-            else:
-                raise OSError(code, os.strerror(code))
-        finally:
-            os.close(fd)
 
 
 def _name(part: _TemporaryFile, written: Stamp) -> Stamp:
