@@ -5,6 +5,8 @@
 
 The first reveal whose reservation is 6 to 1,000 blocks old wins. A front-runner learns the name from the reveal, and
 is then 6 blocks behind. The oldest reservation does not win: a hidden one could take a name away later.
+A reservation's age counts from the first block with its text. SALT is 11 characters of base64url, and each text is one
+push of at most 80 bytes.
 """
 
 from __future__ import annotations
