@@ -24,7 +24,7 @@ MAKE_VENV := python=$$(scripts/bootstrap) && { $(BIN)/python -c 'import pip' 2>/
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-real test-nfs test-long check format reference wheels bench bench-swarm soak sim fuzz sanitize clean
+.PHONY: help setup demo test test-real test-heavy test-nfs test-long check format reference wheels bench bench-swarm soak sim fuzz sanitize clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -73,12 +73,15 @@ test: $(DEPS)  ## the test suite; TEST=path::name runs a part of it
 test-real: $(READY)  ## tests against real servers and programs, old and new, which are fetched once; TEST= as for test
 	$(BIN)/python -m pytest -q -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder $(or $(TEST),tests/real)
 
+test-heavy: $(READY)  ## tests with torch or Kubernetes, which they install once; TORCH_ENV= names an environment that has torch
+	$(BIN)/python -m pytest -q $(or $(TEST),tests/heavy)
+
 test-nfs: $(READY)  ## two hosts on a real NFS server, in User-mode Linux; needs root; TEST= as for test
 	PYTHONPATH=tests $(BIN)/python tests/nfs/test_nfs.py
 	tests/nfs/guest $(BIN)/python -m pytest -q -n 2 $(or $(TEST),tests/nfs)
 
 test-long: soak sim fuzz  ## tests that are too slow for `make test`; takes hours
-	$(BIN)/python -m pytest -q -m long -o norecursedirs='.*'  # those of tests/real too
+	$(BIN)/python -m pytest -q -m long -o norecursedirs='.*' --ignore tests/heavy  # those of tests/real too
 
 check: $(READY)  ## format, lint, types, layers
 	$(BIN)/ruff format --check $(CHECKED)
