@@ -20,7 +20,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
 
-from megalfs.config import KEYS, Settings, load, parse_duration, proxies, root_path
+from megalfs.config import KEYS, Settings, load, parse_duration, proxies, root_path, unknown_variable_warnings
 from megalfs.engine.disk.files import one_spelling
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
@@ -523,6 +523,8 @@ class Node:
         """
         if self._thread is not None:
             return self
+        for line in unknown_variable_warnings(os.environ):
+            log.warning("%s", line)
         root = Root.open(_root_path(self._root), create=True)
         running = root.processes.read_node()
         if running is None or running.owner == root.owner() or "listen" in self._given:
