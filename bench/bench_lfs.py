@@ -1,6 +1,6 @@
 """Times `git lfs pull` of a model in 4 files: stock git-lfs from nginx, and git-lfs through megalfs.
 
-    python bench/bench_lfs.py [loopback] [thin] [second] [small] [forge] [forge-small] [--runs 3]
+    python bench/bench_lfs.py [loopback] [thin] [second] [small] [clone] [forge] [forge-small] [--runs 3]
 
 `loopback` uses a warm page cache and a fresh clone for every run, with the variants interleaved. Its variant `handed
 over` is the floor for any agent: the object is already on this disk, so git-lfs only hashes it and copies it into the
@@ -8,7 +8,8 @@ work tree.
 
 `thin` compares one LFS server with three peers, each behind a slow link in a network namespace. It needs root. `second`
 measures what a version with small edits costs a clone that has the first version. `small` pulls 600 small files from an
-in-memory server. `forge` (20 x 5 MB) and `forge-small` (500 x 10 kB) push and clone with Gitea.
+in-memory server. `clone` takes 200 of them from a node, which also serves stock git-lfs. `forge` (20 x 5 MB) and
+`forge-small` (500 x 10 kB) push and clone with Gitea.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from real.gitea import running_gitea
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.pointer import Pointer
 
-CASES = ("loopback", "thin", "second", "small", "forge", "forge-small")
+CASES = ("loopback", "thin", "second", "small", "clone", "forge", "forge-small")
 FILES = 4
 PEERS = 3
 PORT = 7427
@@ -48,6 +49,7 @@ CLONES = 14  # for each push: a clone is short, so it varies more
 EDITS, EDIT_BYTES = 8, 4096
 POINTER_BYTES = 1024
 SMALL_FILES, SMALL_BYTES = 600, 15_000
+CLONED_FILES = 200
 # The Batch API's answer is the same for every pull, so that nginx can give it too.
 NGINX = """
 {user} daemon off; pid {where}/nginx.pid; error_log {where}/error.log; worker_processes 2;
@@ -74,6 +76,7 @@ def main() -> None:
         "thin": lambda directory: thin(directory, args.thin_mib, args.mbit, args.runs),
         "second": lambda directory: second(directory, args.thin_mib),
         "small": lambda directory: small(directory, args.runs),
+        "clone": lambda directory: short_clone(directory, args.runs),
         "forge": lambda directory: forge(directory, 20, 5_000_000, args.runs),
         "forge-small": lambda directory: forge(directory, 500, 10_000, args.runs),
     }
@@ -203,6 +206,42 @@ def small(directory: Path, runs: int) -> str:
             times = interleaved(variants, runs)
     stock_s = statistics.median(times["stock git-lfs"])
     return timetable(times, SMALL_FILES * SMALL_BYTES / 2**20, stock_s, "x stock's time")
+
+
+def short_clone(directory: Path, runs: int) -> str:
+    """A clone so short that any fixed wait shows. Bob's node runs, and has an empty root."""
+    with people(directory, "ann", "bob") as (ann, bob):
+        stock = Person(directory / "stock")
+        stock.prefix = ann.prefix
+        start_fresh(ann)
+        work, bare, full = (
+            ann.new_repository(peer=ann.address),
+            ann.directory / "work.git",
+            directory / "full.git",
+        )
+        ann.commit(work, {f"{n}.bin": Random(n).randbytes(SMALL_BYTES) for n in range(CLONED_FILES)})
+        ann.git("init", "-q", "--bare", full)
+        for remote in (bare, full):
+            ann.git("push", "-q", remote, "main", cwd=work)
+
+        def cloned(person: Person, *argv: object) -> float:
+            shutil.rmtree(target := person.directory / "clone", ignore_errors=True)
+            start_fresh(bob)
+            started = time.monotonic()
+            person.git("clone", "-q", *argv, target)
+            taken = time.monotonic() - started
+            assert [path.stat().st_size for path in target.glob("*.bin")] == [SMALL_BYTES] * CLONED_FILES
+            return taken
+
+        server = f"lfs.url=http://{ann.address}/swarm/work.git/info/lfs"
+        variants: dict[str, Callable[[], float]] = {
+            "stock git-lfs": lambda: cloned(stock, "-c", server, bare),
+            "git-lfs through megalfs": lambda: cloned(bob, bare),
+            "the same, and the remote's directory has the objects": lambda: cloned(bob, full),
+        }
+        times = interleaved(variants, runs)
+    stock_s = statistics.median(times["stock git-lfs"])
+    return timetable(times, CLONED_FILES * SMALL_BYTES / 2**20, stock_s, "x stock's time")
 
 
 def forge(directory: Path, count: int, size: int, runs: int) -> str:

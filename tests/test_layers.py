@@ -168,6 +168,7 @@ def test_processes_are_started_in_one_place(modules: list[Module]) -> None:
         if path.relative_to(PACKAGE).as_posix() not in {
             "git/gitcmd.py",
             "git/lfs_agent.py",
+            "git/lfs_agent_custom.py",
             "git/lfs_agent_login.py",
             "hub/login.py",  # it runs only `hf`
             "engine/disk/quota.py",  # it runs only `quota`

@@ -106,15 +106,15 @@ class NodeLostError(Exception):
 class Wire:
     """Lines of JSON from and to git-lfs."""
 
-    def __init__(self, early: bytes) -> None:
+    def __init__(self, early: bytes, *, is_unanswered: bool = False) -> None:
         """
         Args:
-            early: the messages that our starter has read. It has answered the first.
+            early: the messages that our starter has read. It has answered the first, unless `is_unanswered`.
         """
         self._out = os.dup(1)
         os.dup2(2, 1)
         self._buffer = early
-        self.has_answered_init = bool(early)
+        self.has_answered_init = bool(early) and not is_unanswered
         self._is_ended = False
 
     def read(self) -> dict[str, object] | None:
@@ -465,6 +465,7 @@ class Repository:
                 "text": text,
                 "where": where,
                 "lfsconfig": lfsconfig,
+                "runs_custom": True,
             }
         return self.context
 
@@ -582,6 +583,15 @@ class Agent:
         self._mode = 0o644  # the permissions of objects in this repository
         self._ready = ""  # the directory where the node puts prefetched objects
         self._pruning: list[str] | None = None  # the flags of the prune that is being verified
+        self._placeholders: Any = None  # see lfs_agent_absent.py
+        self._custom: dict[str, Any] = {}  # see lfs_agent_custom.py
+
+    def close(self) -> None:
+        """Removes the placeholders, and ends the user's other agents."""
+        if self._placeholders is not None:
+            self._placeholders.__exit__(None, None, None)
+        for agent in self._custom.values():
+            agent.close()
 
     def run(self) -> None:
         """Handles messages until git-lfs sends `terminate` or exits."""
@@ -604,10 +614,19 @@ class Agent:
             return
         self._remote = str(message.get("remote") or "")
         if not self._wire.has_answered_init:  # the starter never answers for a prune
-            flags = prune_flags(read_text(f"/proc/{GIT_LFS_PID}/cmdline").split("\0")[1:])
-            if flags is not None:
+            words = read_text(f"/proc/{GIT_LFS_PID}/cmdline").split("\0")[1:]
+            if (flags := prune_flags(words)) is not None:
                 self._verify(flags)
                 return
+            # The lock picks one agent of the run, and lasts until that agent exits.
+            if (
+                words[:1] in (["push"], ["pre-push"])
+                and socket_lock(f"megalfs-push {self._session}") is not None
+            ):
+                try:
+                    self._show_absent()
+                except (FailedError, NodeLostError, OSError):  # the first transfer reports the error
+                    pass
             self._wire.send({})
         # After the answer: a fork takes a millisecond that git-lfs need not wait for.
         try:
@@ -616,6 +635,22 @@ class Agent:
                 self._repository.look()  # the node will ask for it
         except OSError:  # the first transfer reports the error
             pass
+
+    def _show_absent(self) -> None:
+        """Makes git-lfs pass on the objects that this clone lacks, unless the user has allowed it to skip them."""
+        found, settings = self._repository.look(), self._repository.settings()
+        if __import__("lfs_settings").is_true(settings.get("lfs.allowincompletepush") or ""):
+            return
+        commits = __import__("lfs_agent_push").Push.above(GIT_LFS_PID, git, self._remote).widest_range()
+        question = {"event": "absent", "session": self._session, "commits": commits}
+        reply = next(self._line.ask(question | {name: found[name] for name in ("git_dir", "storage")}))
+        if sizes := reply.get("absent"):
+            mask = mask_of(settings.get("core.sharedrepository") or "")
+            shown = __import__("lfs_agent_absent").placeholders(
+                sizes, GIT_LFS_PID, lambda path: make_directory(path, mask)
+            )
+            shown.__enter__()
+            self._placeholders = shown
 
     def _verify(self, flags: list[str]) -> None:
         """Accepts `init` only if the objects to prune exist elsewhere. git-lfs checks only that the agent starts.
@@ -694,6 +729,8 @@ class Agent:
                 for reply in self._line.ask(question):
                     if reply.get("wants") == "login":
                         self._log_in(reply)
+                    elif reply.get("wants") == "transfer":
+                        self._run_custom(reply, progress)
                     elif "bytes" not in reply:
                         break
                     else:
@@ -708,13 +745,26 @@ class Agent:
         raise FailedError(f"the megalfs node of {self._root} does not answer: {lost}; try: megalfs status")
 
     def _log_in(self, wanted: dict[str, object]) -> None:
-        """Prompts the user, which the node cannot do. Replies on a new connection, since the main one is waiting."""
+        """Prompts the user, which the node cannot do."""
         server, operation, refused = wanted["server"], wanted["operation"], wanted.get("refused") or ()
         found = __import__("lfs_agent_login").log_in(server, operation, self._remote, refused=refused)
+        self._reply({"event": "login", "server": server, "login": found})
+
+    def _run_custom(self, wanted: dict[str, object], progress: AgentProgress) -> None:
+        """Passes a transfer to the user's agent that the server chose."""
+        if (name := str(wanted["agent"])) not in self._custom:
+            self._custom[name] = __import__("lfs_agent_custom").CustomAgent(
+                name, self._repository.settings(), self._remote
+            )
+        result = self._custom[name].transfer(
+            wanted["request"], progress.reach, is_concurrent=wanted["concurrent"]
+        )
+        self._reply({"event": "transferred", "id": wanted["id"], "result": result})
+
+    def _reply(self, message: dict[str, object]) -> None:
+        """Answers the node on a new connection, since the main one is waiting."""
         line = Line(self._wire, self._root)
-        question = {"event": "login", "session": self._session, "server": server, "login": found}
-        for _ in line.ask(question):
-            break
+        next(line.ask({**message, "session": self._session}))
         line.close()
 
     def _context(self) -> dict[str, object]:
@@ -815,10 +865,14 @@ def check_locks(remote: str) -> None:
 
 def serve(root: str, early: bytes, *, is_first: bool = False) -> None:
     """Runs one agent on the standard streams."""
+    is_unanswered = bool(os.environ.pop("MEGALFS_UNANSWERED", "")) and is_first  # forks inherit the variable
+    agent = Agent(Wire(early, is_unanswered=is_unanswered), root, is_first=is_first)
     try:
-        Agent(Wire(early), root, is_first=is_first).run()
+        agent.run()
     except (GitLeftError, KeyboardInterrupt):  # the node notices, and keeps the partial
         pass
+    finally:
+        agent.close()
 
 
 def main() -> None:

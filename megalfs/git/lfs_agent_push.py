@@ -130,6 +130,15 @@ class Push:
         ).split()
         return found if len(found) <= TIPS_MAX else []
 
+    def widest_range(self) -> list[str]:
+        """As `commits`, but it includes all that git-lfs may push. git-lfs ignores branches that the remote deleted."""
+        if self._is_lfs and self._is_everything:
+            return (self._git("rev-parse", "--all") or "").split()
+        lasting = (f"refs/remotes/{self._remote}/{name}" for name in ("HEAD", "main", "master"))
+        known = (self._git("for-each-ref", "--format=%(objectname)", *lasting) or "").split()
+        excluded = known or [f"--remotes={self._remote}"]
+        return (self._git("rev-parse", "--revs-only", *self._sources(), "--not", *excluded) or "").split()
+
     def paths(self, tips: Mapping[str, str] | None = None) -> set[str]:
         """The files that the push changes. Without the remote's `tips`, the result may include extra files."""
         wanted = self._sources(tips)

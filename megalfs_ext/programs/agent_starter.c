@@ -3,11 +3,13 @@
  *     agent-starter GIT_LFS_PID PROGRAM [ARGUMENT...]
  *
  * git-lfs starts its agents in turn, and waits until each has answered `init`. The starter gives that answer.
+ * For a push, the first agent answers itself, since it must look for absent objects first (git/lfs_agent_absent.py).
  * The first starter of a run then becomes PROGRAM, and leaves it a listening socket. Each later starter waits for a
  * transfer, and sends its pipes to that socket. A fork of the first agent serves them (git/lfs_agent_forks.py).
  * If any step fails, the starter becomes PROGRAM too.
  *
- * PROGRAM finds the messages that the starter has read in MEGALFS_EARLY, and the socket in MEGALFS_LISTENER.  */
+ * PROGRAM finds the messages that the starter has read in MEGALFS_EARLY, and the socket in MEGALFS_LISTENER.
+ * MEGALFS_UNANSWERED says that `init` still needs its answer.  */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <poll.h>
@@ -138,7 +140,9 @@ static void start(const struct address *address)
     setvbuf(stdin, NULL, _IONBF, 0); /* the agent reads on where we stop */
     read_message(early);
     int listener = listen_at(address); /* before the answer, which starts the next agent */
-    if (write(STDOUT_FILENO, "{}\n", 3) != 3)
+    if (listener >= 0 && strstr(early, "\"operation\":\"upload\""))
+        setenv("MEGALFS_UNANSWERED", "1", 1);
+    else if (write(STDOUT_FILENO, "{}\n", 3) != 3)
         exit(0);
     if (listener >= 0) {
         char number[16];

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 from contextlib import suppress
 from contextvars import ContextVar
@@ -14,7 +15,11 @@ from msgspec import Struct
 from megalfs.engine.net import reach
 from megalfs.engine.net.web.routes import Route
 from megalfs.errors import ConfigError
-from megalfs.git.lfs_settings import LfsSettings, own_environ, without_login
+from megalfs.git.lfs_settings import LfsSettings, is_true, own_environ, without_login
+
+BATCH_OBJECTS = 100  # the default of git-lfs
+BATCH_OBJECTS_MAX = 1000  # the links for more may not fit into one response
+_CUSTOM = re.compile(r"lfs\.customtransfer\.(?!megalfs\.)([^.]+)\.path")
 
 
 class GitUser(Struct, frozen=True):
@@ -22,10 +27,28 @@ class GitUser(Struct, frozen=True):
 
     Attributes:
         ref: the full name of the pushed branch, for servers that grant write access per branch.
+        runs_custom: an agent of ours is there to start the user's other transfer agents.
     """
 
     settings: LfsSettings
     ref: str = ""
+    runs_custom: bool = False
+
+    @property
+    def batch_objects(self) -> int:
+        """The most objects in one request of the Batch API."""
+        text = self.settings.get("lfs.transfer.batchsize") or ""
+        return min(int(text) if re.fullmatch("[0-9]{1,18}", text) else 0, BATCH_OBJECTS_MAX) or BATCH_OBJECTS
+
+    def custom_agents(self, operation: str) -> tuple[str, ...]:
+        """The names of the user's other transfer agents for `upload` or `download`."""
+        if not self.runs_custom or is_true(self.settings.get("lfs.basictransfersonly") or ""):
+            return ()
+        names = (found[1] for key in self.settings.git if (found := _CUSTOM.fullmatch(key)))
+        directions = (
+            (name, self.settings.get(f"lfs.customtransfer.{name}.direction") or "both") for name in names
+        )
+        return tuple(name for name, direction in directions if direction.lower() in {operation, "both"})
 
     def route(self, url: str) -> Route:
         """The user's headers, TLS context and proxies for a URL. Blocks while it reads certificates."""

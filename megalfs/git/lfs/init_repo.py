@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -14,6 +15,7 @@ from megalfs.errors import (
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
+    StoreError,
     TemporaryError,
     UsageError,
 )
@@ -26,6 +28,10 @@ from megalfs.git.lfs.worktree.worktree import WorkTree
 
 # The URL of a repository that names no server, tracker or peer.
 NOWHERE = f"http://{NOBODY}/this-repository-needs-megalfs/"
+_UNTRACKED = (
+    "no large file is tracked yet, so git would store them itself; "
+    "to track some, run: git lfs track '*.safetensors' && git add .gitattributes"
+)
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}/[A-Za-z0-9][A-Za-z0-9._-]{0,99}\Z")
 _LFSCONFIG = """\
 # An ordinary URL of an LFS server. Its capital letter says that this repository uses megalfs: after
@@ -92,7 +98,28 @@ async def init_repository(
             "config", "--local", "--replace-all", "megalfs.server", each, f"^{re.escape(each)}$", cwd=tree.top
         )
     _commit(tree.top, spelled_url(url), text, is_same=RepositoryFile.parse(text) == before)
-    return survey.notes if known[:1] == [url] else []
+    notes = survey.notes if known[:1] == [url] else []
+    return notes if _tracks_files(tree) else [*notes, _UNTRACKED]
+
+
+def _tracks_files(tree: WorkTree) -> bool:
+    """Whether git-lfs has a file of this repository, or a pattern for future ones."""
+    if tree.has_lfs_files([tree.top]):
+        return True
+    with suppress(StoreError):  # git fails if nothing matches
+        return bool(
+            git(
+                "grep",
+                "--untracked",
+                "-l",
+                "-E",
+                "^[^#]*[[:space:]]filter=lfs",
+                "--",
+                ":(glob)**/.gitattributes",
+                cwd=tree.top,
+            )
+        )
+    return False
 
 
 class _Survey:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -41,8 +41,9 @@ from megalfs.git.lfs.setup import clone_settings, settle_clone, watch_locks
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.trackers import RepositoryTrackers
 from megalfs.git.lfs.transfer import Transfer
+from megalfs.git.lfs.transfers.custom import CustomTransfers
 from megalfs.git.lfs.transfers.downloads import Downloads
-from megalfs.git.lfs.transfers.uploads import LfsUploads
+from megalfs.git.lfs.transfers.uploads import LfsUploads, absent_objects
 from megalfs.git.repos.table import Repos
 
 if TYPE_CHECKING:
@@ -70,7 +71,8 @@ class LfsService:
         self._repos = repos
         self.objects = Objects(node.store, repos.fetched_for_copies)
         self.shared = SharedLfs(node.store, repos, self.objects)
-        self._client = LfsClient(self._log_in)
+        self._custom = CustomTransfers(self._ask_agent)
+        self._client = LfsClient(self._log_in, self._custom.run)
         self._remotes = Remotes(node, repos, links or DirectLinks(node, repos), self.shared)
         self._trackers = RepositoryTrackers(node, self.objects.directory)
         self.intake = Intake(self.objects)
@@ -131,7 +133,9 @@ class LfsService:
                     await response.write(line_of(reply).encode())
                 del self._busy[response]
         except (ConnectionError, asyncio.CancelledError, msgspec.MsgspecError) as error:
-            log.info("an agent disconnected or was dropped: %s", type(error).__name__)
+            # An agent ends by closing its connection. That is a fault only while it waits for an answer.
+            if response in self._busy or isinstance(error, msgspec.MsgspecError):
+                log.info("an agent disconnected or was dropped: %s", type(error).__name__)
         finally:
             self._busy.pop(response, None)
             session = self._agents.pop(task)
@@ -150,11 +154,8 @@ class LfsService:
                 yield {"notes": await self._uploads.ended(session)}
                 await asyncio.to_thread(self._trackers.save)
                 return
-            if question.get("event") == "login":
-                asked = self._logins.get(str(question.get("server")))
-                if asked is not None and not asked.done():
-                    asked.set_result(question.get("login"))
-                yield {"done": True}
+            if (reply := await self._answer_at_once(question)) is not None:
+                yield reply
                 return
             sent_context = question.pop("context", None)
             context = await self._context_of(session, sent_context)
@@ -185,6 +186,29 @@ class LfsService:
         except OSError as error:
             yield {"error": str(error)}
 
+    async def _answer_at_once(self, question: dict[str, object]) -> dict[str, object] | None:
+        """The reply to a message that needs no context; None for any other."""
+        match question:
+            case {"event": "login", "server": str(server)}:
+                if (asked := self._logins.get(server)) is not None and not asked.done():
+                    asked.set_result(question.get("login"))
+            case {"event": "transferred", "id": str(name)}:
+                self._custom.ended(name, question.get("result"))
+            case {
+                "event": "absent",
+                "git_dir": str(git_dir),
+                "storage": str(storage),
+                "commits": list(commits),
+            }:
+                return {
+                    "absent": await asyncio.to_thread(
+                        absent_objects, Path(git_dir), Path(storage), list(map(str, commits))
+                    )
+                }
+            case _:
+                return None
+        return {"done": True}
+
     async def _context_of(self, session: str, sent_context: object) -> dict[str, object] | None:
         """The context that all agents of a run share; None for the first agent, which must send it."""
         is_first = session not in self._contexts
@@ -209,15 +233,26 @@ class LfsService:
         agent = agent if agent in self._busy else next(iter(self._busy), None)
         if agent is None:
             return b"{}"
-        request = self._busy[agent]
         answer = self._logins[server] = asyncio.get_running_loop().create_future()
         question = {"wants": "login", "server": server, "operation": operation, "refused": REFUSED.get(())}
-        with suppress(TimeoutError, ConnectionError):
-            await agent.write(line_of(question).encode())
+        with suppress(TimeoutError):
             async with asyncio.timeout(LOGIN_S_MAX):
+                await self._ask_agent(question, answer, agent)
+        return msgspec.json.encode(answer.result()) if answer.done() else b"{}"
+
+    async def _ask_agent(
+        self,
+        question: Mapping[str, object],
+        answer: asyncio.Future[object],
+        agent: web.StreamResponse | None = None,
+    ) -> None:
+        """Waits until a waiting agent has answered, or is gone. The default is the agent of the current task."""
+        agent = _AGENT.get() if agent is None else agent
+        if (request := self._busy.get(agent)) is not None:
+            with suppress(ConnectionError):
+                await agent.write(line_of(dict(question)).encode())
                 while not answer.done() and request.transport is not None:
                     await asyncio.wait({answer}, timeout=GONE_S)
-        return msgspec.json.encode(answer.result()) if answer.done() else b"{}"
 
     async def _settle(self, transfer: Transfer) -> None:
         """Makes a clone that selects megalfs use it at every commit. A user's own lfs.url is left alone."""

@@ -29,11 +29,15 @@ HINTS_MAX = 16
 
 
 class Action(Struct, frozen=True):
-    """An LFS server's download or upload link. `authenticated` means that it needs no login."""
+    """An LFS server's download or upload link. `authenticated` means that it needs no login.
+
+    `href` has no login. A user name that the server put there is in `user`.
+    """
 
     href: str
     headers: Mapping[str, str] = field(default_factory=dict)
     authenticated: bool = False
+    user: str = ""
 
     @classmethod
     def parse(cls, document: object) -> Action | None:
@@ -76,6 +80,7 @@ class _TransferBody(_ObjectBody):
     committed: dict[str, list[str]] = {}
     environ: dict[str, str] = {}
     ref: str = ""
+    runs_custom: bool = False
     commits: list[str] = []
     locked: dict[str, str] = {}
     mode: Annotated[int, Meta(ge=0, le=0o777)] = 0o644
@@ -174,7 +179,11 @@ class Transfer(Struct, frozen=True):
             mode=found.mode,
             commits=found.commits,
             locked=found.locked,
-            user=GitUser(LfsSettings(found.git, found.committed, found.environ, found.top or ""), found.ref),
+            user=GitUser(
+                LfsSettings(found.git, found.committed, found.environ, found.top or ""),
+                found.ref,
+                found.runs_custom,
+            ),
         )
         return replace(
             transfer, server=as_reached(transfer.server, transfer.remote_url(is_push=False))

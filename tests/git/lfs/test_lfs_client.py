@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
+import os
+import subprocess
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -26,6 +28,7 @@ from megalfs.git.lfs.client.addresses import moved_server
 from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.git_user import GIT_USER, GitUser
 from megalfs.git.lfs.worktree.patterns import Filter
+from megalfs.git.lfs_agent_absent import placeholders
 from megalfs.git.lfs_agent_login import log_in
 from megalfs.git.lfs_agent_push import Push
 from megalfs.git.lfs_settings import LfsSettings
@@ -399,3 +402,88 @@ def test_a_large_download_obeys_a_long_retry_after(url: str, monkeypatch: pytest
 def test_a_committed_url_cannot_pass_options_to_ssh(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("GIT_SSH_COMMAND", "false")
     assert log_in("ssh://-V/r.git", "upload", directory=str(tmp_path)) == {"error": "not a host name: '-V'"}
+
+
+def as_user(work: Callable[[LfsClient], Awaitable[object]], settings: Mapping[str, str]):
+    async def run(client: LfsClient) -> object:
+        GIT_USER.set(GitUser(LfsSettings({key: [value] for key, value in settings.items()})))
+        return await work(client)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("given", "sent"),
+    [("/a%2Fb/../%7e//c?s=%2f%3D+%7E:@&&x", ""), ("/a b/é?n=a b#part", "/a%20b/%C3%A9?n=a%20b")],
+)
+def test_a_link_is_sent_as_the_server_spelled_it(url: str, tmp_path: Path, given: str, sent: str) -> None:
+    """Go's net/url keeps `RawPath` and `RawQuery`, and signatures depend on that."""
+    Scripted.answer = lambda asked: batch(upload={"href": url + given})
+    with_client(pushing(url, tmp_path / "a"))
+    assert Scripted.asked[-1].path == (sent or given)
+
+
+@pytest.mark.parametrize(("login", "sent"), [("ann:a%40b", "Basic YW5uOmFAYg=="), ("ann", "stored")])
+def test_a_login_in_a_link_is_used(url: str, tmp_path: Path, login: str, sent: str) -> None:
+    """`getCredURLForAPI` in lfsapi/auth.go of git-lfs: a user name without a password selects a stored login."""
+
+    def answer(asked: Request) -> Reply:
+        if asked.method == "POST":
+            return batch(upload={"href": url.replace("//", f"//{login}@") + "/put"})
+        return Reply(200 if asked.headers.get("authorization") == sent else 401)
+
+    Scripted.answer = answer
+    with_client(pushing(url, tmp_path / "a"), {url.replace("//", "//ann@") + "/": "stored"})
+    assert (Scripted.asked[-1].body, Scripted.asked[-1].headers["authorization"]) == (CONTENT, sent)
+
+
+@pytest.mark.parametrize(("value", "paths"), [("true", ["/push/a", "/pull/a"]), ("false", ["/old/a"] * 2)])
+def test_links_are_rewritten_on_request(url: str, tmp_path: Path, value: str, paths: list[str]) -> None:
+    """git-lfs-config(5), `lfs.transfer.enablehrefrewrite`."""
+    Scripted.answer = lambda asked: batch(upload={"href": f"{url}/old/a"}, download={"href": f"{url}/old/a"})
+    settings = {
+        "lfs.transfer.enablehrefrewrite": value,
+        f"url.{url}/pull/.insteadof": f"{url}/old/",
+        f"url.{url}/push/.pushinsteadof": f"{url}/old/",
+    }
+    with_client(as_user(pushing(url, tmp_path / "a"), settings))
+    found = with_client(as_user(lambda client: client.find(url, Oid.parse(OID), 1), settings))
+    assert [Scripted.asked[1].path, found.href.removeprefix(url)] == paths
+
+
+@pytest.mark.parametrize(("value", "counts"), [("2", [1, 2, 2]), ("0", [5]), ("many", [5])])
+def test_the_batch_size_is_the_users(url: str, value: str, counts: list[int]) -> None:
+    """git-lfs-config(5), `lfs.transfer.batchSize`: a value below 1 means the default."""
+    Scripted.answer = lambda asked: Reply(document=json.loads(asked.body))
+
+    async def ask(client: LfsClient) -> None:
+        await asyncio.gather(*(client.upload_to(url, Oid(bytes([n]) * 32), 1) for n in range(5)))
+
+    with_client(as_user(ask, {"lfs.transfer.batchsize": value}))
+    assert sorted(len(json.loads(each.body)["objects"]) for each in Scripted.asked) == counts
+
+
+def test_which_agents_of_the_user_are_offered() -> None:
+    """git-lfs-config(5), `lfs.customtransfer.<name>.direction` and `lfs.basictransfersonly`."""
+    git = {f"lfs.customtransfer.{name}.path": ["x"] for name in ("megalfs", "multipart", "xet")}
+    git["lfs.customtransfer.xet.direction"] = ["Upload"]
+    user = GitUser(LfsSettings(git, {"lfs.customtransfer.committed.path": ["x"]}), runs_custom=True)
+    assert [user.custom_agents(each) for each in ("upload", "download")] == [
+        ("multipart", "xet"),
+        ("multipart",),
+    ]
+    git["lfs.basictransfersonly"] = ["true"]
+    assert user.custom_agents("upload") == ()
+
+
+def test_only_the_pushing_git_lfs_sees_a_placeholder(tmp_path: Path) -> None:
+    """This process plays git-lfs. Any other process would take the zeros for the object."""
+    absent, arrived = tmp_path / "objects/ab/cd/one", tmp_path / "objects/ab/cd/two"
+    with placeholders(
+        {str(absent): 5 << 30, str(arrived): 4}, os.getpid(), lambda path: Path(path).mkdir(exist_ok=True)
+    ):
+        assert absent.stat().st_size == 5 << 30
+        assert subprocess.run(["test", "-e", absent], check=False).returncode == 1
+        (tmp_path / "real").write_text("real")
+        (tmp_path / "real").replace(arrived)
+    assert list(absent.parent.iterdir()) == [arrived]

@@ -58,7 +58,8 @@ class Forge:
     async def close(self) -> None:
         pass
 
-    async def request(self, method: str, url: str, *, data: Any, **options: Any) -> Response:
+    async def request(self, method: str, link: object, *, data: Any, **options: Any) -> Response:
+        url = str(link)
         fault = (
             self._rng.choice(["stalls", "lost", "cut", 410, 429, 503])
             if self._rng.random() < self._fault_share

@@ -2,35 +2,54 @@
 
 from __future__ import annotations
 
+import re
+from base64 import b64encode
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TypeVar
-from urllib.parse import urljoin
+from urllib.parse import unquote_to_bytes, urljoin
 
 import msgspec
 from msgspec import Struct, field
 
 from megalfs.engine.net.web.http import shown_url
 from megalfs.errors import RemoteProtocolError, TemporaryError
+from megalfs.git.lfs.client.requests import merged, sendable
+from megalfs.git.lfs.git_user import git_user
 from megalfs.git.lfs.transfer import Action
+from megalfs.git.lfs_settings import is_true
 
 Shape = TypeVar("Shape")
+_LOGIN = re.compile(r"(https?://)([^/?]*)@")
 
 
-class ActionLink(Struct):
+class ActionLink(Struct, omit_defaults=True):
     """The URL for one request, and its expiry time."""
 
     href: str
     header: dict[str, str] | None = None
     expires_at: str | None = None
-    expires_in: float | None = None
+    expires_in: int | float | None = None
 
-    def action(self, base: str, *, authenticated: bool) -> Action:
-        """Resolves the link against the URL that answered; raises TemporaryError if it has expired."""
+    def url(self, name: str, base: str) -> str:
+        """The URL of the action `name`, after the user's rewriting. `base` is the URL that answered."""
+        href, settings = self.href, git_user().settings
+        if name != "verify" and is_true(settings.get("lfs.transfer.enablehrefrewrite") or ""):
+            href = settings.rewritten(href, is_push=name == "upload")
+        return href if href.startswith(("http://", "https://")) else urljoin(base, href)
+
+    def action(self, name: str, base: str, *, authenticated: bool) -> Action:
+        """The link as git-lfs uses it; raises TemporaryError if it has expired."""
         if is_over(self.expires_in, self.expires_at):
             raise TemporaryError(f"the link to {shown_url(self.href)} has expired")
-        is_whole = self.href.startswith(("http://", "https://"))
-        return Action(self.href if is_whole else urljoin(base, self.href), self.header or {}, authenticated)
+        url, headers = sendable(self.url(name, base)), self.header or {}
+        if (found := _LOGIN.match(url)) is None:
+            return Action(url, headers, authenticated)
+        user, colon, password = found[2].partition(":")
+        if colon or authenticated:  # otherwise the user's own login is needed, as for Azure DevOps
+            pair = b64encode(unquote_to_bytes(f"{user}:{password}")).decode()
+            headers = merged({"Authorization": f"Basic {pair}"}, headers)
+        return Action(found[1] + url[found.end() :], headers, authenticated, user)
 
 
 def is_over(expires_in: float | None, expires_at: str | None) -> bool:
@@ -60,10 +79,15 @@ class BatchEntry(Struct):
     links: dict[str, ActionLink] | None = field(default=None, name="_links")
     error: ObjectError | None = None
 
+    @property
+    def given(self) -> dict[str, ActionLink]:
+        """The links as the server gave them, by action."""
+        return self.actions or self.links or {}
+
     def action(self, name: str, base: str) -> Action | None:
         """The action with this name; None if the server sent none."""
-        found = (self.actions or self.links or {}).get(name)
-        return found.action(base, authenticated=self.authenticated) if found is not None else None
+        found = self.given.get(name)
+        return found.action(name, base, authenticated=self.authenticated) if found is not None else None
 
 
 class BatchAnswer(Struct):

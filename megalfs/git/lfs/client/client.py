@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import ExitStack, suppress
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, urlsplit
 from weakref import WeakSet
 
-from msgspec import Struct, field
+from msgspec import Struct, field, to_builtins
 from msgspec.structs import replace
 
 from megalfs.engine.formats.ids import Oid
@@ -32,7 +33,7 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.git.lfs.client.addresses import MovedServers
-from megalfs.git.lfs.client.answers import BatchAnswer, BatchEntry, ObjectError, read
+from megalfs.git.lfs.client.answers import ActionLink, BatchAnswer, BatchEntry, ObjectError, is_over, read
 from megalfs.git.lfs.client.logins import LogIn, Logins, log_in_here
 from megalfs.git.lfs.client.renewal import Renewal
 from megalfs.git.lfs.client.requests import (
@@ -57,11 +58,29 @@ if TYPE_CHECKING:
 BLOCK_BYTES = 1 << 20
 INLINE_BYTES_MAX = 64 << 10  # reading this much is faster than waking a thread
 RETRY_SILENT_S = (0.5, 1.0, 2.0)  # for requests that cannot fall back to another server
-OBJECTS_PER_REQUEST = 100
 GATHER_S = 0.005  # the wait for more queries to the same server
 SILENT_S = 30.0  # a server that did not answer does not delay the next objects
 EMPTY = Oid(hashlib.sha256().digest())
 LINKS_MAX = 2  # per upload: the first link may expire while other objects are sent
+
+
+RunCustom = Callable[[str, dict[str, object]], Awaitable[str]]
+"""Gives a request to the user's transfer agent of that name. Returns the path of a download; raises MegalfsError."""
+
+
+class CustomUpload(Struct, frozen=True):
+    """An upload for which the server chose the user's own transfer agent. `until` is a time of the event loop."""
+
+    agent: str
+    link: ActionLink
+    until: float
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the link expired while other objects were sent."""
+        return asyncio.get_running_loop().time() > self.until or is_over(
+            self.link.expires_in, self.link.expires_at
+        )
 
 
 class UploadTarget(Struct, frozen=True):
@@ -75,6 +94,16 @@ class UploadTarget(Struct, frozen=True):
     verify: Action | None
     is_node: bool
     endpoint: str = ""
+    custom: CustomUpload | None = None
+
+
+class _BatchKind(Struct, frozen=True):
+    """Queries of one kind can share a request. `agents` are the user's transfer agents that it offers."""
+
+    endpoint: str
+    operation: str
+    ref: str
+    agents: tuple[str, ...]
 
 
 class _BatchGroup(Struct):
@@ -87,18 +116,19 @@ class _BatchGroup(Struct):
 class LfsClient:
     """One client for all LFS servers. Call `close` when done."""
 
-    def __init__(self, log_in: LogIn = log_in_here) -> None:
+    def __init__(self, log_in: LogIn = log_in_here, run_custom: RunCustom | None = None) -> None:
         """
         Args:
             log_in: runs the function `log_in` in a process that can prompt the user.
         """
+        self._run_custom = run_custom
         self._requests = Requests()
         self._logins = Logins(self._requests, log_in)
         self.moved = MovedServers(self._requests, self._logins)
         self.no_prompt = self._logins.no_prompt
         self._silent_until: dict[str, float] = {}
         self._batches: WeakSet[asyncio.Task[BatchAnswer]] = WeakSet()
-        self._open_groups: dict[tuple[str, str, str], _BatchGroup] = {}
+        self._open_groups: dict[_BatchKind, _BatchGroup] = {}
 
     async def close(self) -> None:
         """Stops the open queries, and closes the connections."""
@@ -123,7 +153,7 @@ class LfsClient:
 
         async def again(expired: str, status: int) -> Action:
             if status == 401 and not _is_logged_in(action):
-                login = await self._logins.header(_server_at(expired), "download")
+                login = await self._logins.header(_server_at(expired, action.user), "download")
                 return Action(expired, merged(action.headers, login))
             return await self._find(endpoint, oid, size)
 
@@ -140,7 +170,7 @@ class LfsClient:
         return self._with_own_login(endpoint, action)
 
     async def find_all(self, endpoint: str, sizes: Mapping[Oid, int]) -> dict[Oid, Action]:
-        """The download links for up to `OBJECTS_PER_REQUEST` objects, in their order. They cannot be renewed.
+        """The download links for one batch of objects, in their order. They cannot be renewed.
 
         An object without a usable link is left out; `find` tells why. Raises MegalfsError if the request fails.
         """
@@ -152,6 +182,21 @@ class LfsClient:
                 if (entry := entries.get(str(oid))) and (action := entry.action("download", answer.url)):
                     found[oid] = self._with_own_login(endpoint, action)
         return found
+
+    async def get_by_custom(self, endpoint: str, oid: Oid, size: int) -> str | None:
+        """Downloads with the user's own transfer agent, if the server chooses one. Returns the file's path.
+
+        Other downloads offer only `basic`, since a swarm needs a plain link. Raises MegalfsError.
+        """
+        if agents := git_user().custom_agents("download"):
+            answer, entry = await self._ask(endpoint, "download", oid, size, agents)
+            if answer.transfer in agents and (link := entry.given.get("download")):
+                return await self._by_custom(answer.transfer, link, event="download", oid=str(oid), size=size)
+        return None
+
+    async def _by_custom(self, agent: str, link: ActionLink, **request: object) -> str:
+        assert self._run_custom is not None
+        return await self._run_custom(agent, {**request, "action": to_builtins(link)})
 
     async def check(self, endpoint: str) -> None:
         """Raises MegalfsError unless the server has the repository and lets the user read it."""
@@ -176,15 +221,19 @@ class LfsClient:
 
     async def upload_to(self, endpoint: str, oid: Oid, size: int) -> UploadTarget | None:
         """Where to upload an object; None if the server already has it."""
-        answer, entry = await self._ask(endpoint, "upload", oid, size)
+        agents = git_user().custom_agents("upload")
+        answer, entry = await self._ask(endpoint, "upload", oid, size, agents)
         put, verify = (entry.action(name, answer.url) for name in ("upload", "verify"))
         if put is None:
             return None
+        link = entry.given["upload"]
+        until = asyncio.get_running_loop().time() + (link.expires_in or math.inf)
         return UploadTarget(
             self._with_own_login(endpoint, put),
             self._with_own_login(endpoint, verify) if verify is not None else None,
             is_node=answer.transfer == "megalfs",
             endpoint=endpoint,
+            custom=CustomUpload(answer.transfer, link, until) if answer.transfer in agents else None,
         )
 
     def _with_own_login(self, endpoint: str, action: Action) -> Action:
@@ -200,7 +249,14 @@ class LfsClient:
         """Uploads a whole object, then runs the verify action if there is one; raises MegalfsError."""
         for number in range(LINKS_MAX):
             try:
-                await self._put(upload.put, size, path, reached)
+                if (custom := upload.custom) is None:
+                    await self._put(upload.put, size, path, reached)
+                elif custom.has_expired:
+                    raise BadRequestError(f"the link to upload {oid} has expired")
+                else:
+                    await self._by_custom(
+                        custom.agent, custom.link, event="upload", oid=str(oid), size=size, path=str(path)
+                    )
                 break
             except (NotAuthorisedError, NotFoundError, BadRequestError) as error:
                 if not upload.endpoint or number == LINKS_MAX - 1:
@@ -243,7 +299,7 @@ class LfsClient:
             if _is_logged_in(action):
                 await send({})
             else:
-                await self._logins.use(_server_at(action.href), "upload", send)
+                await self._logins.use(_server_at(action.href, action.user), "upload", send)
         except NotFoundError as error:
             raise OriginRefusedError(f"the server cannot verify the upload: {error}") from error
 
@@ -264,7 +320,7 @@ class LfsClient:
 
         if _is_logged_in(action):
             return await send({})
-        return await self._logins.use(_server_at(action.href), operation, send)
+        return await self._logins.use(_server_at(action.href, action.user), operation, send)
 
     async def lines(
         self, url: str, body: bytes, headers: Mapping[str, str]
@@ -284,10 +340,10 @@ class LfsClient:
     # --- the batch -----------------------------------------------------------------------------------------------
 
     async def _ask(
-        self, endpoint: str, operation: str, oid: Oid, size: int
+        self, endpoint: str, operation: str, oid: Oid, size: int, agents: tuple[str, ...] = ()
     ) -> tuple[BatchAnswer, BatchEntry]:
         """The batch response and its entry for one object; raises MegalfsError if the entry is an error."""
-        answer = await self._answer(endpoint, operation, {oid: size})
+        answer = await self._answer(endpoint, operation, {oid: size}, agents)
         name = str(oid)
         entry = next((each for each in answer.objects if each.oid == name), None)
         if entry is None or answer.hash_algo not in {None, "", "sha256"} or entry.size < 0:
@@ -296,13 +352,15 @@ class LfsClient:
             raise _error_of(entry.error, endpoint)
         return answer, entry
 
-    async def _answer(self, endpoint: str, operation: str, sizes: Mapping[Oid, int]) -> BatchAnswer:
+    async def _answer(
+        self, endpoint: str, operation: str, sizes: Mapping[Oid, int], agents: tuple[str, ...] = ()
+    ) -> BatchAnswer:
         """The response to a batch request that includes these objects. Concurrent queries share a request."""
-        key = (endpoint, operation, git_user().ref)
+        key = _BatchKind(endpoint, operation, git_user().ref, agents)
         if self._silent_until.get(endpoint, 0.0) > asyncio.get_running_loop().time():
             raise TemporaryError(f"{endpoint} did not answer a moment ago")
         group = self._open_groups.get(key)
-        if group is None or len(group.wanted) + len(sizes) > OBJECTS_PER_REQUEST:
+        if group is None or len(group.wanted) + len(sizes) > git_user().batch_objects:
             group = self._open_groups[key] = _BatchGroup()
             group.task = asyncio.create_task(self._send_group(key, group))
             self._batches.add(group.task)
@@ -310,26 +368,27 @@ class LfsClient:
         assert group.task is not None
         return await asyncio.shield(group.task)
 
-    async def _send_group(self, key: tuple[str, str, str], group: _BatchGroup) -> BatchAnswer:
+    async def _send_group(self, key: _BatchKind, group: _BatchGroup) -> BatchAnswer:
         await asyncio.sleep(GATHER_S)
         if self._open_groups.get(key) is group:
             del self._open_groups[key]
-        endpoint, operation, _ = key
+        endpoint = key.endpoint
         newest = self.moved.newest(endpoint)
         try:
-            return await self._batch(newest, operation, group)
+            return await self._batch(newest, key, group)
         except SilentError:
             self._silent_until[endpoint] = asyncio.get_running_loop().time() + SILENT_S
             raise
         except NotFoundError:
             if not await self.moved.look(newest):
                 raise
-        return await self._batch(self.moved.newest(endpoint), operation, group)
+        return await self._batch(self.moved.newest(endpoint), key, group)
 
-    async def _batch(self, endpoint: str, operation: str, group: _BatchGroup) -> BatchAnswer:
+    async def _batch(self, endpoint: str, key: _BatchKind, group: _BatchGroup) -> BatchAnswer:
+        operation = key.operation
         body: dict[str, object] = {
             "operation": operation,
-            "transfers": ["megalfs", "basic"] if operation == "upload" else ["basic"],
+            "transfers": [*(["megalfs"] if operation == "upload" else []), "basic", *key.agents],
             "objects": [{"oid": str(oid), "size": size} for oid, size in group.wanted.items()],
             "hash_algo": "sha256",
         }
@@ -345,7 +404,7 @@ class LfsClient:
                 server, headers = await self._logins.by_ssh(endpoint, operation)
             except MegalfsError:
                 if server := without_ssh(endpoint, git_user().settings.server(is_push=False)):
-                    return await self._batch(server, operation, group)
+                    return await self._batch(server, key, group)
                 raise
             reach.name([server])  # the ssh server accepted the user's own key
             content = await send_to(server)(headers)
@@ -353,8 +412,10 @@ class LfsClient:
             content = await self._logins.use(endpoint, operation, send_to(endpoint))
         answer = replace(read(content, server, BatchAnswer), url=_batch_url(server))
         if reach.is_named(server):  # git-lfs would also follow the links of the user's server
-            links = (each.actions or each.links or {} for each in answer.objects)
-            reach.name({directory_of(link.href) for found in links for link in found.values()})
+            urls = (
+                link.url(name, answer.url) for each in answer.objects for name, link in each.given.items()
+            )
+            reach.name({directory_of(url) for url in urls if url.startswith("http")})
         return answer
 
 
@@ -396,7 +457,7 @@ def _is_logged_in(action: Action) -> bool:
     return action.authenticated or is_in_header or ("token" in query and "token" in parse_qs(query))
 
 
-def _server_at(href: str) -> str:
+def _server_at(href: str, user: str = "") -> str:
     """The root URL of a link's host. The user is asked for a login under this URL."""
     parts = urlsplit(directory_of(href))
-    return f"{parts.scheme}://{parts.netloc}/"
+    return f"{parts.scheme}://{user}{'@' if user else ''}{parts.netloc}/"

@@ -25,6 +25,7 @@ from megalfs.git.lfs.client.answers import Login, is_over, read
 from megalfs.git.lfs.client.requests import ANSWER_S_MAX, ForbiddenError
 from megalfs.git.lfs.server_url import server_of
 from megalfs.git.lfs_agent_login import log_in
+from megalfs.git.lfs_settings import without_login
 
 if TYPE_CHECKING:
     from megalfs.git.lfs.client.requests import Requests
@@ -158,7 +159,7 @@ class Logins:
 
     async def _status_of_git(self, server: str, headers: Mapping[str, str]) -> int:
         """The status of a push request to the server's git endpoint; 0 for anything but 200, 401 and 403."""
-        url = f"{repository_of(server)}/info/refs?service=git-receive-pack"
+        url = f"{repository_of(without_login(server))}/info/refs?service=git-receive-pack"
         try:
             async with self._requests.answer("GET", url, lambda: None, headers, ANSWER_S_MAX):
                 return 200

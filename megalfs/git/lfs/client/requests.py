@@ -9,13 +9,16 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 import socket
+import string
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import aiohttp
+from yarl import URL
 
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net import reach, socks
@@ -47,6 +50,7 @@ LATER_S_MAX = 3600.0  # a longer Retry-After is reported as an error instead of 
 BUSY = frozenset({429, 500, 502, 503, 504})
 REDIRECTS_MAX = 5
 WRITE_BYTES = 256 << 10
+_ORIGIN_AND_TARGET = re.compile(r"([^/]*//[^/?#]*|)([^#]*)")
 
 Body = Callable[[], bytes | AsyncIterator[bytes] | None]  # made anew for each try
 Reader = Callable[[aiohttp.ClientResponse], Awaitable[bytes]]  # consumes a body, from its start for each try
@@ -182,7 +186,7 @@ class Requests:
                 content = body()
                 response = await self._session.request(
                     method,
-                    url,
+                    _verbatim(url),
                     data=_watched(content, deadline, patience_s)
                     if isinstance(content, AsyncIterator)
                     else content,
@@ -211,6 +215,23 @@ async def _watched(
             with suppress(RuntimeError):  # the server answered before the end of the body
                 deadline.reschedule(asyncio.get_running_loop().time() + patience_s)
             yield block[start : start + WRITE_BYTES]
+
+
+def sendable(url: str) -> str:
+    """Escapes only what a request line cannot hold. A signature covers the exact spelling of the rest."""
+    found = _ORIGIN_AND_TARGET.match(url)
+    assert found is not None
+    return found[1] + quote(found[2], safe=string.punctuation, errors="replace")
+
+
+def _verbatim(url: str) -> URL:
+    """A URL that aiohttp sends unchanged. It would decode some escapes, and remove `..`."""
+    found = _ORIGIN_AND_TARGET.match(sendable(url))
+    assert found is not None
+    try:
+        return URL(f"{URL(found[1])}{found[2]}", encoded=True)
+    except ValueError as error:
+        raise aiohttp.InvalidURL(shown_url(url)) from error
 
 
 def _is_cut(error: BaseException | None) -> bool:

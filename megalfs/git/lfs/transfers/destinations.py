@@ -21,12 +21,14 @@ from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import StopSignal, in_daemon_thread
 from megalfs.engine.net.web.s3 import Bucket
 from megalfs.engine.protocol.link import S3_SCHEME
+from megalfs.engine.protocol.sources import Sources
 from megalfs.errors import MegalfsError
-from megalfs.git.lfs.client.client import OBJECTS_PER_REQUEST, LfsClient, UploadTarget
+from megalfs.git.lfs.client.client import LfsClient, UploadTarget
 from megalfs.git.lfs.client.requests import NoServerError
-from megalfs.git.lfs.objects import Objects, storage_of
+from megalfs.git.lfs.objects import Objects, object_path, storage_of
 from megalfs.git.lfs.pointers import pointers_of
 from megalfs.git.lfs.transfers.delivery import Delivery
+from megalfs.git.lfs.transfers.holders import is_at_peer
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
@@ -109,6 +111,45 @@ class Destinations:
         self.refused.update(each.line.replace(str(transfer.oid), "an object") for each in refusals)
         return is_accepted or self.has_home
 
+    async def have(self, transfer: Transfer) -> bool:
+        """Whether the push needs no bytes of an object. Raises MegalfsError if the servers cannot tell."""
+        for home in self._named.homes:
+            if not await self._is_at(home, transfer):
+                return False
+        refusals = []
+        for server in self.servers:
+            try:
+                if await self._is_at(server, transfer):
+                    return True
+            except MegalfsError as error:
+                refusals.append(error)
+        if len(refusals) < len(self.servers):
+            return False
+        if refusals and not self._needs_no_server(refusals):
+            raise refusals[0]
+        return bool(self._named.homes) or await self._is_in_swarm(transfer)
+
+    async def _is_at(self, server: str, transfer: Transfer) -> bool:
+        if server.startswith(S3_SCHEME):
+            return await in_daemon_thread(Bucket(server).has, transfer.oid, transfer.size)
+        return await self.links.take(server, transfer) is None
+
+    async def _is_in_swarm(self, transfer: Transfer) -> bool:
+        """Whether the clones of a repository without a server can get an object."""
+        oid = transfer.oid
+        reported = await self._remotes.holders(transfer.remote_url(is_push=True), oid)
+
+        def is_here() -> bool:
+            self.to_directory(oid)
+            is_in_remote = (
+                self._directory is not None and object_path(storage_of(self._directory), oid).is_file()
+            )
+            return is_in_remote or self._node.store.holds(oid)
+
+        return await asyncio.to_thread(is_here) or await is_at_peer(
+            self._node, Sources(peers=reported) | self._named.sources, oid
+        )
+
     def to_directory(self, oid: Oid) -> None:
         """Links an object into the remote's LFS storage, if the remote is a directory. Blocks."""
         if self._directory is not None:
@@ -161,7 +202,7 @@ class Destinations:
 
 
 class UploadLinks:
-    """Asks a server for 100 links at a time, as git-lfs does.
+    """Asks a server for a batch of links at a time, as git-lfs does.
 
     Agents report only eight objects at a time, so the others are read from the pushed commits. One request for each
     object would be slow, and would count against the server's rate limit.
@@ -191,7 +232,7 @@ class UploadLinks:
         if (server, transfer.oid) not in self._asked:
             unasked, group = self._unasked[server], {transfer.oid: transfer.size}
             if unasked.pop(transfer.oid, None) is not None:
-                group |= {oid: unasked.pop(oid) for oid in list(unasked)[: OBJECTS_PER_REQUEST - 1]}
+                group |= {oid: unasked.pop(oid) for oid in list(unasked)[: transfer.user.batch_objects - 1]}
             for oid, size in group.items():
                 self._asked[server, oid] = self._tasks.start(self._ask(server, oid, size))
         answer = await self._asked.pop((server, transfer.oid))

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,13 +15,15 @@ from msgspec.structs import replace
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.tasks import Tasks, wait_at_most
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
+from megalfs.engine.protocol.link import S3_SCHEME
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.pull.blob.blob import Pull
 from megalfs.engine.pull.request import PullRequest
 from megalfs.errors import MegalfsError, NotFoundError, SpaceError, StoreError, TemporaryError
 from megalfs.git.lfs.client.origins import Locator, located_by
-from megalfs.git.lfs.objects import ABANDONED_S, object_path, storage_of
-from megalfs.git.lfs.shared_objects import expect_from
+from megalfs.git.lfs.objects import ABANDONED_S
+from megalfs.git.lfs.transfers.custom import CustomAgentError
+from megalfs.git.lfs.transfers.directory import RemoteDirectories
 from megalfs.git.lfs.transfers.holders import is_at_peer
 from megalfs.git.lfs.transfers.small import SmallObjects
 from megalfs.git.lfs.transfers.unsynced import Unsynced
@@ -77,11 +78,13 @@ class Downloads:
         trackers: RepositoryTrackers,
     ) -> None:
         self._intake = intake
+        self._client = client
         self._locator = Locator(client)
         self._trackers = trackers
         self._remotes = remotes
         self._node = node
         self._objects = objects
+        self._directories = RemoteDirectories(node.store, intake, remotes)
         self._whole = WholeDownloads(node, client)
         self.small = SmallObjects(node, objects, intake, self._whole, remotes, trackers)
         # The git-lfs runs that have already waited for peers without finding any.
@@ -101,6 +104,7 @@ class Downloads:
         if (path := await self.small.find(transfer)) is not None:
             yield self._handed(transfer, path)
             return
+        sizes = {transfer.oid: transfer.size}
         for attempt in range(COPIED_MAX):
             remotes, out = await asyncio.to_thread(self._look, transfer)
             if out is not None:
@@ -109,7 +113,8 @@ class Downloads:
                     self.small.taken(transfer, remotes)
                 yield self._handed(transfer, out)
                 return
-            if await self._take_from_directory(transfer, is_near=True):
+            is_grouped = attempt == 0 and transfer.size <= BULK_BYTES_MAX  # `small` looks there for many
+            if not is_grouped and await self._directories.take(transfer, sizes, is_near=True):
                 continue
             if attempt == 0 and transfer.size <= WHOLE_BYTES_MAX:
                 if (path := await self._fetch_short(transfer, remotes)) is not None:
@@ -121,7 +126,10 @@ class Downloads:
                 async for count in self._pull(transfer):
                     yield {"bytes": count}
             except MegalfsError as error:
-                if not await self._take_from_directory(transfer, is_near=False):
+                if not (
+                    await self._directories.take(transfer, sizes, is_near=False)
+                    or await self._take_from_custom(transfer, remotes)
+                ):
                     if isinstance(error, NotFoundError | TemporaryError):
                         self._in_vain.add(transfer.session)
                     raise
@@ -156,31 +164,21 @@ class Downloads:
         remotes = transfer.remotes(self._node.settings)
         return remotes, self._objects.hand_over(transfer.oid, transfer.storage)
 
-    async def _take_from_directory(self, transfer: Transfer, *, is_near: bool) -> bool:
-        """Imports the object from a remote that is a directory, and returns whether that worked.
-
-        People without megalfs push to that directory.
-
-        Args:
-            is_near: import only from our own file system, since the swarm should take the load off a file server.
-        """
-        path = await asyncio.to_thread(self._in_directory, transfer, is_near=is_near)
-        if path is not None:
-            with suppress(MegalfsError):
+    async def _take_from_custom(self, transfer: Transfer, remotes: LfsServers) -> bool:
+        """Imports the object from a server that needs the user's own transfer agent. Returns whether that worked."""
+        for server in (each for each in remotes.servers if not each.startswith(S3_SCHEME)):
+            try:
+                found = await self._client.get_by_custom(server, transfer.oid, transfer.size)
+            except CustomAgentError:
+                raise
+            except MegalfsError:  # the pull's error describes this server
+                continue
+            if found is not None:
                 await self._remotes.expect(transfer, [transfer.oid])
-                await asyncio.to_thread(expect_from, path.parents[3], self._node.store, [transfer.oid])
-                await self._intake.take_in(path, transfer.oid, size=transfer.size)
+                await self._intake.take_in(Path(found), transfer.oid, size=transfer.size)
+                await asyncio.to_thread(Path(found).unlink)  # git-lfs would have moved it
                 return True
         return False
-
-    def _in_directory(self, transfer: Transfer, *, is_near: bool) -> Path | None:
-        remote = transfer.directory(is_push=False)
-        if remote is not None:
-            path = object_path(storage_of(remote), transfer.oid)
-            with suppress(OSError):
-                if path.lstat().st_dev == self._objects.directory.stat().st_dev or not is_near:
-                    return path
-        return None
 
     async def hold(self, transfer: Transfer) -> None:
         """Pulls an object into the node's own directory, unless it is there. Raises as `run` does."""

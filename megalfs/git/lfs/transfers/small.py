@@ -29,6 +29,7 @@ from megalfs.errors import MegalfsError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import object_path
 from megalfs.git.lfs.pointers import pointers_of
+from megalfs.git.lfs.transfers.directory import RemoteDirectories
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
@@ -119,6 +120,7 @@ class SmallObjects:
         trackers: RepositoryTrackers,
     ) -> None:
         self._whole = whole
+        self._directories = RemoteDirectories(node.store, intake, remotes)
         self._remotes = remotes
         self._node = node
         self._intake = intake
@@ -247,6 +249,8 @@ class SmallObjects:
 
             if ahead:
                 await asyncio.to_thread(take_local)
+            for oid in await self._directories.take(transfer, dict(left), is_near=True):
+                arrived(oid)
             await self._pull(run, transfer, remotes, dict(left), arrived)
             if transfer.action is None and left and remotes.servers:
                 await self._ask_servers(transfer, remotes, dict(left), arrived)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -15,11 +15,13 @@ from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.publish.ingest import GROUP_FILES
 from megalfs.errors import (
     MegalfsError,
+    NotFoundError,
     PolicyError,
     UsageError,
 )
 from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.objects import object_path
+from megalfs.git.lfs.pointers import pointers_of
 from megalfs.git.lfs.transfers.destinations import Destinations, Parcel
 from megalfs.git.lfs.transfers.downloads import PROGRESS_S
 from megalfs.git.lfs.transfers.holders import is_at_peer
@@ -163,6 +165,15 @@ class LfsUploads:
         return self._sessions.setdefault(transfer.session, _Push(remotes, destinations))
 
     async def _upload(self, push: _Push, transfer: Transfer, path: Path, reached: _Reached) -> None:
+        if not await asyncio.to_thread(path.exists):  # see git/lfs_agent_absent.py
+            if not await push.destinations.have(transfer):
+                raise NotFoundError(
+                    "the object is missing in this clone and at the remote",
+                    hint="get it with: git lfs fetch --all REMOTE; "
+                    "to push without it: git config lfs.allowincompletepush true",
+                )
+            push.files += 1
+            return
         stored = asyncio.create_task(self._store(push, transfer, path, reached))
         try:
             is_sent = await push.destinations.send(Parcel(transfer, path, stored, reached.deliver))
@@ -217,3 +228,10 @@ class LfsUploads:
         is_found = await is_at_peer(self._node, push.remotes.sources, oid)
         push.asked, push.found = push.asked + 1, push.found + is_found
         return is_found
+
+
+def absent_objects(git_dir: Path, storage: Path, commits: Sequence[str]) -> dict[str, int]:
+    """The objects of some commits that a clone lacks: their sizes by their paths. Blocks; raises StoreError."""
+    pointers = pointers_of(git_dir, commits, with_history=True) if commits else []
+    sizes = {object_path(storage, each.oid): each.size for each in pointers if each.size}
+    return {str(path): size for path, size in sizes.items() if not path.exists()}

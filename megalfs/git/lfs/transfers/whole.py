@@ -29,8 +29,8 @@ from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.publish.ingest import publish, publish_many
 from megalfs.engine.pull.small.in_memory import WriteQueue
 from megalfs.errors import BusyError, IntegrityError, MegalfsError
-from megalfs.git.lfs.client.client import OBJECTS_PER_REQUEST
 from megalfs.git.lfs.client.origins import OverdueServers
+from megalfs.git.lfs.git_user import git_user
 from megalfs.git.lfs.objects import INCOMING_SUFFIX
 
 if TYPE_CHECKING:
@@ -121,7 +121,7 @@ class WholeDownloads:
             if not (wanted := {oid: size for oid, size in left.items() if oid not in at_node}):
                 return
             # The next batch request is sent while half of the previous links are still unused.
-            links: asyncio.Queue[tuple[Oid, Action] | None] = asyncio.Queue(OBJECTS_PER_REQUEST // 2)
+            links: asyncio.Queue[tuple[Oid, Action] | None] = asyncio.Queue(git_user().batch_objects // 2 + 1)
             with closing(self._client.short_gets()) as gets:
                 async with asyncio.TaskGroup() as group:
                     short = gets if len(wanted) >= SERIES_MIN else None
@@ -166,9 +166,9 @@ class WholeDownloads:
         self, server: str, sizes: Mapping[Oid, int], use: Callable[[tuple[Oid, Action]], Awaitable[None]]
     ) -> None:
         """Asks for the links of objects, one batch after another."""
-        oids = list(sizes)
-        for start in range(0, len(oids), OBJECTS_PER_REQUEST):
-            batch = {oid: sizes[oid] for oid in oids[start : start + OBJECTS_PER_REQUEST]}
+        oids, count = list(sizes), git_user().batch_objects
+        for start in range(0, len(oids), count):
+            batch = {oid: sizes[oid] for oid in oids[start : start + count]}
             try:
                 found = await self._client.find_all(server, batch)
             except (MegalfsError, OSError) as error:

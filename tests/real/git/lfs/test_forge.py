@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import base64
+import json
 import os
 import secrets
 import subprocess
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 import pytest
-from helpers_lfs import Person, content, new_person, oid_of, requires_git_lfs
+from helpers_lfs import Person, content, new_person, objects_in, oid_of, requires_git_lfs
 from processes import ask, wait_until
 from real.gitea import Gitea
 from real.parts import debian, need
+from scripted_server import serving
 
 __all__ = ["new_person"]
 
@@ -337,3 +342,126 @@ def test_fork_with_instead_of(gitea, new_person):
         "config", f"url.{gitea.url.replace('127.0.0.1', 'localhost')}/.insteadOf", f"{gitea.url}/", cwd=work
     )
     team.push(bob, work, "f.bin")
+
+
+def test_a_push_needs_no_object_that_the_server_has(gitea, new_person):
+    """`enqueueAndCollectRetriesFor` in git-lfs's tq/transfer_queue.go: a file is needed only if it is asked for."""
+    team = Team(gitea, new_person, is_private=False)
+    old, bob = team.files["a.bin"], team.member("bob")
+    fork = gitea.api("POST", f"{team.api}/forks?sudo={team.account(bob)}")["clone_url"]
+    team.push(team.ann, team.work, "a.bin", 30_000)
+    clone = cloned(bob, team.url)
+    bob.git("push", "-q", gitea.new_repository(f"{team.name}-copy"), "main", cwd=clone)
+    bob.git("remote", "add", "fork", fork, cwd=clone)
+    bob.git("push", "-q", "fork", "main", cwd=clone)
+    bob.git("lfs", "push", "--all", "origin", cwd=clone)
+    assert objects_in(clone / ".git") == {oid_of(team.files["a.bin"])}
+
+    bob.git("clone", "-q", team.url, thin := bob.directory / "thin", environ=SKIP)
+    bob.git("revert", "--no-edit", "HEAD", cwd=thin, environ=SKIP)
+    bob.commit(thin, {"new.bin": (new := secrets.token_bytes(3000))})
+    bob.git("push", "-q", "origin", "main", cwd=thin)
+    assert [path.name for path in thin.glob(".git/lfs/objects/*/*/*")] == [oid_of(new)]
+    assert not any(path.is_symlink() for path in (bob.root / "lfs").iterdir())
+    team.files |= {"a.bin": old, "new.bin": new}
+    team.assert_complete(cloned(team.member("eve"), team.url))
+
+    bob.commit(thin, {"lost.bin": (lost := secrets.token_bytes(3000))})
+    next(thin.glob(f".git/lfs/objects/*/*/{oid_of(lost)}")).unlink()
+    refused = bob.try_git("push", "-q", "origin", "main", cwd=thin)
+    assert refused.code != 0
+    assert f"lost.bin ({oid_of(lost)}): the object is missing in this clone and at the remote" in refused.err
+    bob.git("-c", "lfs.allowincompletepush=true", "push", "-q", "origin", "main", cwd=thin)
+
+
+SIGNATURE = "?signed=a%2Fb%7e%3D"
+AGENT = """
+import json, os, sys
+from urllib.request import Request, urlopen
+for event in map(json.loads, sys.stdin):
+    done = {"event": "complete", "oid": event.get("oid")}
+    if event["event"] == "init":
+        done = {} if "WORD" in os.environ else {"error": {"code": 1, "message": "WORD is not set"}}
+    elif event["event"] == "terminate":
+        break
+    else:
+        link, body = event["action"], open(event["path"], "rb").read() if "path" in event else None
+        url = link["href"].replace("parts:", "http:")
+        content = urlopen(Request(url, body, link["header"], method="PUT" if body else "GET")).read()
+        if not body:
+            done["path"] = ".git/part-" + event["oid"]
+            open(done["path"], "wb").write(content)
+    print(json.dumps(done), flush=True)
+"""
+
+
+@contextmanager
+def in_front_of(gitea: Gitea, transfer: str) -> Iterator[str]:
+    """A proxy with signed links. They have a user name and need a login, or else only the agent `parts` reads them."""
+
+    class Front(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            headers = {
+                name: self.headers[name] for name in ("Accept", "Authorization") if name in self.headers
+            }
+            path = self.path.removesuffix(SIGNATURE)
+            reply = ask(gitea.address, path, headers, method=self.command, body=body)
+            status, answer = reply.status, reply.body
+            if path.endswith("/batch") and status == 200:
+                is_offered = transfer in json.loads(body)["transfers"]
+                status, answer = (200, self.changed(reply.json())) if is_offered else (400, b"{}")
+            elif status == 200 and path == self.path and "/objects/" in path:
+                status = 403
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(answer)))
+            self.end_headers()
+            self.wfile.write(answer)
+
+        do_PUT = do_POST = do_GET  # noqa: N815 - names of the standard library
+
+        def changed(self, answer: dict) -> bytes:
+            for name, link in (
+                each for entry in answer["objects"] for each in entry.get("actions", {}).items()
+            ):
+                is_basic = transfer == "basic" or name == "verify"
+                start = f"http://{gitea.user}@" if is_basic else "parts://"
+                link["href"] = link["href"].replace(gitea.url, start + self.headers["Host"]) + SIGNATURE
+                if is_basic:
+                    del link["header"]["Authorization"]
+            return json.dumps(answer | {"transfer": transfer}).encode()
+
+    with serving(Front) as url:
+        yield url
+
+
+@pytest.mark.parametrize("transfer", ["basic", "parts"])
+def test_links_with_a_user_name_and_the_servers_own_agent(team: Team, new_person, transfer: str) -> None:
+    """Azure DevOps sends such links (issues 4655 and 5847 of git-lfs). Agents: its "Custom Transfer Agents" page."""
+    ann, bob, gitea = team.ann, new_person("bob").install(), team.gitea
+    (agent := ann.directory / "agent.py").write_text(AGENT)
+
+    def configure(person: Person, work: Path) -> None:
+        store_login(person, url.replace("//", f"//{gitea.user}:{gitea.token}@"))
+        person.git("config", "lfs.url", f"{url}/{gitea.user}/{team.name}.git/info/lfs", cwd=work)
+        person.git("config", "lfs.customtransfer.parts.path", sys.executable, cwd=work)
+        person.git("config", "lfs.customtransfer.parts.args", f"-S {agent}", cwd=work)
+
+    with in_front_of(gitea, transfer) as url:
+        configure(ann, team.work)
+        ann.environ["WORD"] = bob.environ["WORD"] = "only in the shell: Ann's node runs already"
+        team.push(ann, team.work, "b.bin")
+        team.push(ann, team.work, "c.bin", 8_500_000)
+        bob.git("clone", "-q", team.work, clone := bob.directory / "clone", environ=SKIP)
+        bob.git("remote", "set-url", "origin", team.url, cwd=clone)
+        bob.ok("lfs", "install", cwd=clone)
+        configure(bob, clone)
+        bob.git("lfs", "pull", cwd=clone)
+        team.assert_complete(clone)
+        assert bob.node is not None
+        if transfer == "parts":
+            del ann.environ["WORD"]
+            ann.commit(team.work, {"d.bin": secrets.token_bytes(3000)})
+            refused = ann.try_git("push", "-q", "origin", "main", cwd=team.work)
+            assert refused.code != 0
+            assert "the transfer agent 'parts' failed: WORD is not set" in refused.err

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from helpers_lfs import Person, content, new_person, oid_of, requires_git_lfs, until_announced
-from processes import Running, ask
+from processes import Running, ask, wait_until
 
 from megalfs.git.lfs.setup import settle_clone
 
@@ -238,3 +239,36 @@ def test_instead_of_keeps_a_tracker_a_placeholder(new_person):
     )
     said = push(ann, work)
     assert not has_object(tracker), said
+
+
+def test_without_a_server_a_push_needs_no_object_that_a_peer_has(new_person) -> None:
+    ann, bob, skip = new_person("ann").install(), new_person("bob").install(), {"GIT_LFS_SKIP_SMUDGE": "1"}
+    work = ann.new_repository()
+    for version in (b"one", b"two"):
+        ann.commit(work, {"a.bin": version})
+    ann.git("push", "-q", "origin", "main", cwd=work)
+    bob.git("clone", "-q", ann.directory / "work.git", thin := bob.directory / "thin", environ=skip)
+    bob.git("revert", "--no-edit", "HEAD", cwd=thin, environ=skip)
+    assert "the object is missing" in bob.try_git("push", "-q", cwd=thin).err
+    bob.git("-c", f"megalfs.peer={ann.address}", "push", "-q", cwd=thin)
+
+
+def test_init_repo_says_if_no_large_file_is_tracked(new_person) -> None:
+    ann = new_person("ann").install()
+    ann.git("init", "-q", work := ann.directory / "work")
+    (work / ".gitattributes").write_text("# *.bin filter=lfs\n")
+    assert "git lfs track '*.safetensors'" in ann.ok("lfs", "init-repo", cwd=work).err
+    ann.git("lfs", "track", "*.safetensors", cwd=work)
+    assert "git lfs track" not in ann.ok("lfs", "init-repo", cwd=work).err
+
+
+def test_a_clone_that_went_well_logs_no_dropped_agent(new_person) -> None:
+    ann, bob = new_person("ann").install(), new_person("bob").install()
+    ann.commit(work := ann.new_repository(), {f"{number}.bin": b"%d" % number for number in range(20)})
+    ann.git("push", "-q", "origin", "main", cwd=work)
+    node = bob.start("-v", "lfs", "node")
+    wait_until(lambda: "serving on" in node.err, "a node")
+    bob.git("clone", "-q", "-c", f"megalfs.peer={ann.address}", ann.directory / "work.git", "clone")
+    bob.kill_node(signal.SIGTERM)
+    assert (bob.directory / "clone/7.bin").read_bytes() == b"7"
+    assert "dropped" not in node.err
