@@ -6,15 +6,25 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from machines import Lan, lan
 from processes import REPOSITORY, environment
 from real.parts import NEWEST_PYTHON, need, pip
+from test_transcripts import Given, Page, Step, parse
+
+from megalfs.version import __version__
+
+__all__ = ["lan"]
 
 PIPX = pip("pipx", "pipx")
+UV = pip("uv", "uv")
+AUDITWHEEL = pip("auditwheel", "auditwheel", "patchelf")
+TOOLS = ("pip", "pipx", "uv")
 PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 EXTRAS = ",".join(sorted(PROJECT["optional-dependencies"].keys() - {"dev", "release", "bench"}))
 Run = Callable[..., str]
@@ -37,6 +47,9 @@ def run(place: Path) -> Run:
         "PIPX_HOME": str(place / "pipx"),
         "PIPX_BIN_DIR": str(place / "bin"),
         "PIPX_MAN_DIR": str(place / "man"),
+        "UV_TOOL_DIR": str(place / "uv"),
+        "UV_TOOL_BIN_DIR": str(place / "uv-bin"),
+        "UV_PYTHON_DOWNLOADS": "never",
         "XDG_DATA_HOME": str(place / "share"),
     }
     del environ["PYTHONPATH"], environ["XDG_CONFIG_HOME"]
@@ -68,6 +81,14 @@ def wheel(place: Path, run: Run, clone: Path) -> Path:
     return next(place.glob("megalfs-*.whl"))
 
 
+@pytest.fixture(scope="module")
+def release(run: Run, clone: Path) -> Path:
+    """The wheel of `make wheels` for this Python. It takes minutes, since its scheduler is compiled."""
+    tools = os.path.relpath(need(AUDITWHEEL).parent, clone)
+    run("env", "-u", "MEGALFS_PURE", "scripts/wheels", tools, sysconfig.get_python_version(), cwd=clone)
+    return next((clone / "dist").glob("megalfs-*.whl"))
+
+
 def use(run: Run, place: Path, programs: Path) -> None:
     """Runs what needs the kernels, the extra s3, and the dependencies that are imported late."""
     (place / "data").mkdir(exist_ok=True)
@@ -81,30 +102,60 @@ def use(run: Run, place: Path, programs: Path) -> None:
     assert run(Path(where.strip()).with_name("agent-starter"), "1", "/bin/echo", "started") == "started\n"
 
 
-@pytest.mark.parametrize(
-    ("tool", "source"),
-    [
-        ("pip", "wheel"),
-        ("pip", "clone"),
-        ("pipx", "git"),
-        ("pipx", "wheel"),
-    ],
-)
-def test_install_with_extras(place: Path, run: Run, clone: Path, wheel: Path, tool: str, source: str) -> None:
-    spec = {
-        "wheel": f"{wheel}[{EXTRAS}]",
-        "clone": f".[{EXTRAS}]",
-        "git": f"megalfs[{EXTRAS}] @ git+{clone.as_uri()}",
-    }[source]
-    cwd = clone if source == "clone" else place
-    venv = place / ("venv" if tool == "pip" else "pipx/venvs/megalfs")
+def install(run: Run, place: Path, tool: str, spec: str, cwd: Path) -> tuple[Path, Path]:
+    """Returns the programs of the new environment, and the directory that a user has on the PATH."""
+    venv = place / {"pip": "venv", "pipx": "pipx/venvs/megalfs", "uv": "uv/megalfs"}[tool]
     shutil.rmtree(venv, ignore_errors=True)
     if tool == "pip":
         run(sys.executable, "-m", "venv", "--without-pip", venv)
         run(sys.executable, "-m", "pip", "--python", venv / "bin" / "python", "install", spec, cwd=cwd)
-    else:
+    elif tool == "pipx":
         run(need(PIPX) / "pipx", "install", spec, cwd=cwd)
-    use(run, place, venv / "bin")
+    else:
+        run(need(UV) / "uv", "tool", "install", "--force", "--python", sys.executable, spec, cwd=cwd)
+    return venv / "bin", place / {"pip": "venv/bin", "pipx": "bin", "uv": "uv-bin"}[tool]
+
+
+def type_the_first_transfer(lan: Lan, commands: Path) -> None:
+    """Types README.md up to its first pull, on machines that have only the installed megalfs."""
+    page = Page(lan)
+    try:
+        for step in parse((REPOSITORY / "README.md").read_text(encoding="utf-8")):
+            if isinstance(step, Given):
+                page.give(step)
+            elif isinstance(step, Step):
+                lan[step.machine].environ["PATH"] = f"{commands}:/usr/sbin:/usr/bin:/sbin:/bin"
+                page.run(step)
+                if step.command.startswith("megalfs pull"):
+                    break
+        else:
+            pytest.fail("README.md shows no pull")
+    finally:
+        faults = page.close()
+    assert not faults
+
+
+@pytest.mark.parametrize(
+    ("tool", "source"),
+    [
+        ("pip", "clone"),
+        *((tool, source) for source in ("wheel", "git") for tool in TOOLS),
+        *(pytest.param(tool, "release", marks=pytest.mark.long) for tool in TOOLS),
+    ],
+)
+def test_install_with_extras(
+    request: pytest.FixtureRequest, place: Path, run: Run, clone: Path, tool: str, source: str
+) -> None:
+    if source == "clone":
+        spec = f".[{EXTRAS}]"
+    elif source == "git":
+        spec = f"megalfs[{EXTRAS}] @ git+file://localhost{clone}"  # pip 23 refuses a URL without a host
+    else:
+        spec = f"{request.getfixturevalue(source)}[{EXTRAS}]"
+    programs, commands = install(run, place, tool, spec, clone if source == "clone" else place)
+    assert run(commands / "megalfs", "--version") == f"megalfs {__version__}\n"
+    use(run, place, programs)
+    type_the_first_transfer(request.getfixturevalue("lan"), commands)
 
 
 def test_the_newest_python(place: Path, run: Run, clone: Path) -> None:
@@ -114,6 +165,8 @@ def test_the_newest_python(place: Path, run: Run, clone: Path) -> None:
     use(run, place, venv / "bin")
     megalfs = venv / "bin" / "megalfs"
     assert "too long" in run(megalfs, "publish", "n" * 300, code=2)
+    run(venv / "bin" / "python", clone / "scripts" / "reference.py")
+    run("git", "diff", "--exit-code", "docs", cwd=clone)  # the reference is the same with every Python
     agent = "from megalfs.git.lfs_agent import dumps, loads; import sys; assert 'json' not in sys.modules"
     assert run(venv / "bin" / "python", "-c", f"{agent}; print(loads(dumps({{'a': [1]}})))") == "{'a': [1]}\n"
 
