@@ -38,6 +38,8 @@ from megalfs.errors import (
 
 ANSWER_S_MAX = 10.0
 OPEN_CALLS_MAX = 64  # per peer
+# The unanswered calls of all peers together. Short ones pass anyway, so long ones cannot stop a pull.
+OPEN_BYTES_MAX, SHORT_CALL_BYTES = 64 << 20, 4 << 10
 
 Question = TypeVar("Question", bound=Struct)
 Found = TypeVar("Found", bound=Struct)
@@ -84,6 +86,7 @@ class Calls:
         self._services: dict[str, _Service] = {}
         self._waiting: dict[Session, dict[int, asyncio.Future[bytes]]] = {}
         self._open_count: dict[Session, int] = {}
+        self._open_bytes = 0
         self.silent_since: dict[Session, float] = {}  # the time of the first call since the last response
         self._last_number = 0
         self._tasks = Tasks()
@@ -102,11 +105,11 @@ class Calls:
     def received(self, session: Session, message: Call | Answer | Refuse) -> None:
         """Handles a message from a session's control connection."""
         if isinstance(message, Call):
-            if self._open_count.get(session, 0) >= OPEN_CALLS_MAX:
-                busy = BusyError(f"{OPEN_CALLS_MAX} calls are already pending")
+            if (busy := self._lack_of_room(session, len(message.body))) is not None:
                 session.send(Refuse(message.number, *refusal_of(busy)))
                 return
             self._open_count[session] = self._open_count.get(session, 0) + 1
+            self._open_bytes += len(message.body)
             self._tasks.start(self._answer(session, message))
             return
         self.silent_since.pop(session, None)
@@ -117,6 +120,13 @@ class Calls:
             waiting.set_result(message.body)
         else:
             waiting.set_exception(error_of(message.kind, message.reason))
+
+    def _lack_of_room(self, session: Session, size: int) -> BusyError | None:
+        if self._open_count.get(session, 0) >= OPEN_CALLS_MAX:
+            return BusyError(f"{OPEN_CALLS_MAX} calls are already pending")
+        if size > SHORT_CALL_BYTES and self._open_bytes + size > OPEN_BYTES_MAX:
+            return BusyError("too many long calls are already pending")
+        return None
 
     async def _answer(self, session: Session, call: Call) -> None:
         asker_address.set(session.host)
@@ -129,6 +139,7 @@ class Calls:
         except MegalfsError as error:
             reply = Refuse(call.number, *refusal_of(error))
         finally:
+            self._open_bytes -= len(call.body)
             self._open_count[session] -= 1
             if not self._open_count[session]:
                 del self._open_count[session]

@@ -17,7 +17,7 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.session import Session
 from megalfs.engine.protocol.messages import Answer, Call, Refuse
 from megalfs.engine.pull.blob.offers import ask_offers
-from megalfs.engine.swarm.calls import ANSWER_S_MAX, Asker, Calls
+from megalfs.engine.swarm.calls import ANSWER_S_MAX, OPEN_BYTES_MAX, Asker, Calls
 from megalfs.engine.swarm.questions import Held, HeldManifest
 from megalfs.errors import MegalfsError, TemporaryError
 
@@ -161,3 +161,28 @@ def test_each_call_gets_its_own_response_or_fails(first: int) -> None:
             run(exchange_calls(seed))
         except (AssertionError, MegalfsError) as error:
             raise AssertionError(f"seed {seed}") from error
+
+
+def test_the_long_calls_of_all_peers_share_one_budget() -> None:
+    long, short = (msgspec.msgpack.encode({"padding": bytes(size)}) for size in (1_000_000, 10))
+
+    async def scene() -> list[list[type]]:
+        lines, go_on = [Line() for _ in range(100)], asyncio.Event()
+        calls = calls_over(lines[0])
+
+        async def answer(_: Asker, number: Number) -> Number:
+            await go_on.wait()
+            return number
+
+        calls.serve("slow", Number, answer)
+        for line in lines:
+            calls.received(cast(Session, line), Call(1, "slow", long))
+        calls.received(cast(Session, lines[-1]), Call(2, "slow", short))
+        go_on.set()
+        await asyncio.sleep(1)
+        calls.received(cast(Session, lines[-1]), Call(3, "slow", long))
+        await asyncio.sleep(1)
+        return [list(map(type, line.sent)) for line in lines]
+
+    sent, fitting = run(scene()), OPEN_BYTES_MAX // len(long)
+    assert sent == [[Answer]] * fitting + [[Refuse]] * (99 - fitting) + [[Refuse, Answer, Answer]]
