@@ -234,8 +234,11 @@ class FleetService:
     async def _report_to(self, tracker: str, state: MachineState) -> float:
         names_max = self._names_max.get(tracker, OLDER_NAMES_MAX)
         try:
-            is_told_all = await self._node.announcer.may_ask(tracker, is_secret=bool(self._private))
-            shortened = (state if is_told_all else state.without(self._private)).shortened(names_max)
+            told, has_cluster = state, not self._node.cluster.is_alone
+            if not await self._node.announcer.may_ask(tracker, is_secret=has_cluster or bool(self._private)):
+                told = told.without(self._private)
+                told = told.without_paths() if has_cluster else told  # else it cannot tell its own tracker
+            shortened = told.shortened(names_max)
             answer = await self._node.calls.ask(place_of(tracker), "fleet-state", shortened, _ReportAccepted)
             self._names_max[tracker] = answer.names_max
             if shortened.left and answer.names_max > names_max:

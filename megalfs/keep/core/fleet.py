@@ -18,6 +18,7 @@ from megalfs.engine.protocol.health import Disk, Kept, Trouble
 from megalfs.engine.protocol.node_key import KEY_BYTES, NodeKey
 from megalfs.engine.protocol.places import network_of
 from megalfs.keep.core.keep import HUB_NAMES, without_channel
+from megalfs.redact import PATH, without_paths
 
 SILENT_S = 210.0  # a tracker forgets peers after the same time
 REMEMBERED_S = 86400.0
@@ -78,6 +79,18 @@ class MachineState(Struct, frozen=True, kw_only=True):
         kept = sorted(self.kept, key=lambda each: (each.state == "ready", not each.why))
         count = count_fitting(kept[:names_max])
         return replace(self, kept=tuple(kept[:count]), left=len(kept) - count)
+
+    def without_paths(self) -> MachineState:
+        """The report for a tracker outside the cluster."""
+        return replace(
+            self,
+            kept=tuple(replace(each, path="", why=without_paths(each.why)) for each in self.kept),
+            disk=replace(self.disk, path=PATH),
+            troubles=tuple(
+                replace(each, text=without_paths(each.text), hint=without_paths(each.hint)).shortened()
+                for each in self.troubles
+            ),
+        )
 
     def without(self, private: Collection[str]) -> MachineState:
         """The report for a foreign tracker. One entry replaces the private names, and has the worst of their states."""

@@ -110,3 +110,12 @@ def test_a_report_without_private_names_still_shows_their_faults() -> None:
     assert "acme" not in repr(told)
     assert [(each.name, each.state) for each in told.kept] == [("m", "ready"), ("hf/(private)", "failed")]
     assert [each.level for each in findings([SeenMachine(told, 0)])] == ["bad", "bad", "slow", "slow"]
+
+
+def test_a_report_for_a_tracker_outside_the_cluster_has_no_path() -> None:
+    kept = Kept(name="m", path="/secret/m", state="failed", why="cannot write '/secret/m': no space")
+    troubles = (Trouble("cannot remove /secret/old", "rm -r /secret/old"),)
+    disk = Disk(path="/secret", total=100, free=1, ours=1)
+    told = replace(state("gpu"), kept=(kept,), disk=disk, troubles=troubles).without_paths()
+    assert "secret" not in repr(told)
+    assert (told.kept[0].why, told.disk.free) == ("cannot write <path>: no space", 1)
