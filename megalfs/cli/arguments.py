@@ -37,6 +37,8 @@ EXAMPLES = {
     "auth new-cluster": "megalfs auth new-cluster /etc/megalfs/cluster",
     "auth renew": "megalfs auth renew",
     "auth show": "megalfs auth show",
+    "config set": "megalfs config set trackers http://head:7427",
+    "config unset": "megalfs config unset limit_up",
     "config show": "megalfs config show --defaults > ~/.config/megalfs/config.toml",
     "doctor": "megalfs doctor",
     "drop": "megalfs drop minilm",
@@ -71,6 +73,7 @@ EXAMPLES = {
     "name set": "megalfs name set ann did:key:z6MkhaXgBZDvotDkL5257faiztiGiC2QtKLGpbnnEGta2doK",
     "node info": "megalfs node info",
     "node list": "megalfs node list",
+    "node reload": "megalfs node reload",
     "node start": "megalfs node start",
     "node stop": "megalfs node stop",
     "patch checkout": "megalfs patch checkout a3f09c1",
@@ -257,6 +260,11 @@ def add_sharing(parser: argparse.ArgumentParser, *, listen_help: str) -> None:
     parser.add_argument(
         "--no-discover", action="store_true", help="only the peers, trackers and origins that are named"
     )
+
+
+def may_be_empty(text: str) -> str:
+    """Any text. The parser refuses an empty argument of every other type."""
+    return text
 
 
 def host_port(text: str) -> HostPort:

@@ -21,7 +21,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
 from megalfs.cli import persona, petnames
-from megalfs.cli.arguments import COMMON, add_common, near, show_help
+from megalfs.cli.arguments import COMMON, add_common, may_be_empty, near, show_help
 from megalfs.cli.limits import save_address_space
 from megalfs.cli.ui import Ui
 from megalfs.errors import MegalfsError, UsageError, shortage
@@ -86,7 +86,12 @@ class _Parser(argparse.ArgumentParser):
     def _get_value(self, action: argparse.Action, arg_string: str) -> object:
         """Rejects an empty argument, such as a script's unset variable. As a path it would mean `.`."""
         is_place = not action.option_strings or action.type in (Path, str)
-        if not arg_string and is_place and action.nargs != argparse.PARSER:
+        if (
+            not arg_string
+            and is_place
+            and action.nargs != argparse.PARSER
+            and action.type is not may_be_empty
+        ):
             raise argparse.ArgumentError(action, "it is empty")
         return super()._get_value(action, arg_string)
 
@@ -125,6 +130,8 @@ def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
             argv = [*argv[1:], "--help"]
         command = argv[2:3] if argv[:1] == ["--root"] else argv[:1]
         args, unknown = make_parser(*command).parse_known_args(argv)
+        if hasattr(args, "intermixed"):
+            unknown = _take_intermixed(args, unknown)
         if unknown:
             raise _unrecognised(args.parser, unknown)
         ui = Ui(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose, is_debug=args.debug)
@@ -145,6 +152,13 @@ def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
             _forget_stdout()
             return EXIT_PIPE
         return _unexpected(ui, error)
+
+
+def _take_intermixed(args: argparse.Namespace, unknown: Sequence[str]) -> list[str]:
+    """Adds the values after a flag to those before it, which argparse cannot do. Returns the unknown flags."""
+    name, read = args.intermixed
+    getattr(args, name).extend(read(word) for word in unknown if not word.startswith("-"))
+    return [word for word in unknown if word.startswith("-")]
 
 
 def _unrecognised(parser: argparse.ArgumentParser, unknown: Sequence[str]) -> UsageError:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.config import config_files, unknown_variable_warnings
 from megalfs.engine.disk.files import Json, read_json, write_json
-from megalfs.engine.node.reload import reload
+from megalfs.engine.node.reload import readers, reload
 from megalfs.errors import ConfigError, MegalfsError
 
 if TYPE_CHECKING:
@@ -83,8 +83,10 @@ def obey_hangups(context: Context, stop: asyncio.Event, node: PeerNode) -> None:
         if had_terminal and not _has_terminal():
             stop.set()
         else:
-            reload(node, settings)
+            with suppress(MegalfsError):  # it is logged
+                reload(node)
 
+    readers[node] = settings
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, obey)
 
 

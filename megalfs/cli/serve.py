@@ -1,4 +1,4 @@
-"""Commands about the node that serves: `seed`, `node start|stop|list|info`, `tracker`, `status`."""
+"""Commands about the node that serves: `seed`, `node start|stop|reload|list|info`, `tracker`, `status`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from megalfs.cli.arguments import (
 from megalfs.cli.pipes import STDIN, with_stdin_saved
 from megalfs.cli.publish import add_paths, check_name, record_of, show_link, unpublished_here
 from megalfs.cli.ui import count_text, size_text
-from megalfs.errors import BusyError, UsageError
+from megalfs.errors import BusyError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
     import argparse
@@ -80,6 +80,7 @@ def _add_node(commands: Commands, listen_help: str) -> None:
         "--cert-path", type=Path, metavar="DIR", help="where its certificate is kept (the root)"
     )
     add_command(actions, "stop", _stop, "ask the node or tracker of this root to drain and end")
+    add_command(actions, "reload", _reload, "make the running node read its settings again")
     add_command(actions, "list", _list, "the node of this root, and the peers it knows")
     add_command(actions, "info", _info, "key, address and process of the node of this root")
 
@@ -305,6 +306,24 @@ def _stop(context: Context) -> int:
             raise BusyError(f"the {role} (pid {pid}) still runs after {STOP_S_MAX:.0f} s", hint=f"kill {pid}")
         pause.wait(0.02)
     context.ui.note(f"stopped the {role} (pid {pid})")
+    return 0
+
+
+def _reload(context: Context) -> int:
+    from megalfs.engine.node.control import reload_machine, reload_node
+    from megalfs.engine.node.local_node import running_server
+
+    try:
+        root = context.root(create=False)
+        done = reload_node(root, running_server(root))
+    except NotFoundError:
+        if context.args.root is not None:
+            raise
+        done = reload_machine(context.settings())
+    facts = {"changed": done.changed, "need_restart": done.need_restart}
+    context.ui.answer(facts, f"changed: {', '.join(done.changed) or 'nothing'}")
+    if done.need_restart:
+        context.ui.warn(f"settings that need a restart of the node: {', '.join(done.need_restart)}")
     return 0
 
 

@@ -9,8 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from processes import Megalfs
+from processes import Megalfs, ask
 
+from megalfs.cli.settings_file import change_settings
 from megalfs.config import (
     KEYS,
     Settings,
@@ -280,3 +281,98 @@ def test_a_node_warns_of_mistyped_variables(megalfs: Megalfs) -> None:
     said = megalfs.serve("node", "start").err
     assert re.findall(r"(\w+) is not a setting.*MEGALFS_ALLOW_KEYS", said) == list(mistyped)
     assert not re.search("SERVICE_HOST|MEGALFS_PORT", said)
+
+
+# `config set`.
+
+COMMENTED = f"""\
+# ours
+limit_up = "1M"  # the uplink is slow
+trusted_keys = [
+    "{KEY}",  # Ann
+]
+keep_schedule = "nightly"
+"""
+
+
+def _users_file(megalfs: Megalfs) -> Path:
+    (path := config_files(megalfs.environ)[0]).parent.mkdir(parents=True, exist_ok=True)
+    return path
+
+
+@pytest.mark.parametrize(("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
+def test_a_change_keeps_the_rest_of_the_file(tmp_path: Path, encoding: str, end: str) -> None:
+    (real := tmp_path / "dotfile").write_bytes(COMMENTED.replace("\n", end).encode(encoding))
+    real.chmod(0o640)
+    (path := tmp_path / "config.toml").symlink_to(real)
+    other = str(NodeKey(bytes(32)))
+    change_settings(path, {"limit_up": "2GiB", "trusted_keys": [str(KEY), other], "share": "no"})
+    expected = (
+        COMMENTED.replace("1M", "2GiB").replace("# Ann\n", f'# Ann\n    "{other}",\n') + "share = false\n"
+    )
+    assert real.read_bytes().decode() == expected.replace("\n", end)
+    assert (path.is_symlink(), real.stat().st_mode & 0o777) == (True, 0o640)
+
+
+def test_config_set_takes_values_as_people_type_them(megalfs: Megalfs) -> None:
+    hook = 'echo "a\\b" # \U0001f600\nrack = "x"'
+    for words in (
+        ["limit-up=200M"],
+        ["hub_upstream", ""],
+        ["keep_hook", hook],
+        ["hub_caches", "/my models", "/b"],
+        ["trackers", '["http://a:1", "http://b:1"]'],
+        ["trackers", "--add", "c:1,a:1"],
+        ["--remove", "trackers", "b:1"],
+    ):
+        megalfs.ok("config", "set", *words)
+    megalfs.ok("config", "unset", "limit_up")
+    expected = Settings(
+        hub_upstream=None,
+        keep_hook=hook,
+        hub_caches=("/my models", "/b"),
+        trackers=("http://a:1", "http://c:1"),
+    )
+    assert load(flags={}, environ={}, files=[_users_file(megalfs)]) == expected
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["limt_up", "1M"], "did you mean limit_up"),
+        (["limit_up", "fast"], "limit_up: not a size"),
+        (["limit_up", "1M", "2M"], "one value"),
+        (["trusted_keys", ""], "is empty"),
+        (["trusted_keys"], "VALUE"),
+        (["rack", "--add", "r"], "not a list"),
+    ],
+)
+def test_a_refused_change_leaves_the_file(megalfs: Megalfs, words: list[str], said: str) -> None:
+    path = _write(_users_file(megalfs), COMMENTED)
+    done = megalfs.run("config", "set", *words)
+    assert (done.code, path.read_text()) == (ConfigError.exit_code, COMMENTED)
+    assert said in done.err
+
+
+def test_config_set_names_a_variable_that_overrides_the_file(megalfs: Megalfs) -> None:
+    megalfs.environ["MEGALFS_RACK"] = "r1"
+    assert "MEGALFS_RACK overrides it" in megalfs.ok("config", "set", "rack", "r2").err
+
+
+def test_node_reload_applies_the_file_and_reports_the_result(megalfs: Megalfs) -> None:
+    node = megalfs.serve("node", "start")
+    assert "megalfs node reload" in megalfs.ok("config", "set", "allow_keys", KEY).err
+    assert "restart" in megalfs.ok("config", "set", "rack", "r1").err
+    assert ask(node.address, "/v1/names").status == 200
+    assert megalfs.ok("--json", "node", "reload").records == [
+        {"changed": ["allow_keys"], "need_restart": ["rack"]}
+    ]
+    assert ask(node.address, "/v1/names").status == 401
+    _write(_users_file(megalfs), "allow_keys = [")
+    refused = megalfs.run("node", "reload")
+    assert refused.code == ConfigError.exit_code
+    assert "the node keeps its settings" in refused.err
+    _write(_users_file(megalfs), f'allow_keys = ["{KEY}"]')
+    megalfs.ok("config", "unset", "allow_keys")
+    megalfs.ok("node", "reload")
+    assert ask(node.address, "/v1/names").status == 200

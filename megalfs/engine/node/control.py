@@ -1,14 +1,14 @@
-"""Requests that `seed` and `unpublish` send to the running node of their root. `http/control_routes.py` answers."""
+"""Requests that `seed`, `unpublish` and `node reload` send to the running node. `http/control_routes.py` answers."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from msgspec import Struct, to_builtins
+from msgspec import Struct, convert, to_builtins
 from msgspec.structs import replace
 
-from megalfs.engine.node.local_node import post_node
-from megalfs.errors import BusyError, TemporaryError
+from megalfs.engine.node.local_node import post_machine, post_node
+from megalfs.errors import BusyError, ConfigError, TemporaryError
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from megalfs.engine.store.root import Root
 
 OPTIONS_PATH = "/v1/local/options"
+RELOAD_PATH = "/v1/local/reload"
 UNPUBLISHED_PATH = "/v1/local/unpublished"
 
 
@@ -74,6 +75,40 @@ def hand_over(root: Root, running: RunningNode, options: SeedOptions) -> list[st
         raise BusyError(f"{node} needs a restart for {answer['conflicts']}", hint=hint)
     warnings = answer.get("warnings")
     return list(map(str, warnings)) if isinstance(warnings, list) else []
+
+
+class Reloaded(Struct, frozen=True):
+    """The settings that a reload has changed and those that need a restart, or why it has changed nothing."""
+
+    changed: tuple[str, ...] = ()
+    need_restart: tuple[str, ...] = ()
+    error: str = ""
+    hint: str | None = None
+
+
+def reload_node(root: Root, running: RunningNode) -> Reloaded:
+    """Makes a root's node or tracker read its settings again.
+
+    Raises:
+        ConfigError: the node finds them invalid, and has changed nothing.
+    """
+    try:
+        return _reloaded(post_node(root, running, RELOAD_PATH))
+    except TemporaryError as error:
+        error.hint = f"a node of an earlier version reloads at: kill -HUP {running.owner.pid}"
+        raise
+
+
+def reload_machine(settings: Settings) -> Reloaded:
+    """As `reload_node`, for the machine-wide node of another user."""
+    return _reloaded(post_machine(settings, RELOAD_PATH))
+
+
+def _reloaded(answer: dict[str, object]) -> Reloaded:
+    reloaded = convert(answer, Reloaded)
+    if reloaded.error:
+        raise ConfigError(f"the node keeps its settings: {reloaded.error}", hint=reloaded.hint)
+    return reloaded
 
 
 def close_unpublished(root: Root) -> None:

@@ -14,37 +14,37 @@ from msgspec.structs import force_setattr
 
 from megalfs.config import KEYS, Settings
 from megalfs.engine.net import reach
+from megalfs.engine.node.changeable import CHANGEABLE
 from megalfs.engine.node.http.guard import read_token_file
 from megalfs.engine.swarm.events import tell
 from megalfs.engine.swarm.last_answers import places_of
-from megalfs.errors import MegalfsError
+from megalfs.errors import MegalfsError, UsageError
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
-LIMITS = tuple(name for name in KEYS if name.startswith("limit_"))
-CHANGEABLE = frozenset(
-    {
-        "keep", "keep_quota", "keep_grace", "keep_versions", "keep_hook", "trusted_keys", "trackers", "peers",
-        "origins", "allow_keys", "host_names", "read_token", *LIMITS,
-    }
-)  # fmt: skip
+readers: dict[PeerNode, Callable[[], Settings]] = {}  # how each node of a command reads its settings
 
 
-def reload(node: PeerNode, read: Callable[[], Settings]) -> None:
-    """Applies the settings that `read` returns. Invalid settings change nothing."""
+def reload(node: PeerNode) -> tuple[list[str], list[str]]:
+    """Reads the settings again, and applies them as `apply` does.
+
+    Raises:
+        MegalfsError: the settings are invalid. Nothing has changed.
+    """
     try:
-        new = read()
-        changed, left = apply(node, new)
+        if node not in readers:
+            raise UsageError("a Python program runs this node, and gives it its settings")
+        changed, left = apply(node, readers[node]())
     except MegalfsError as error:
         log.warning("the settings stay as they were: %s", error.line)
-        return
-    text = f"settings: {', '.join(changed) or 'nothing'} changed"
-    tell("reloaded", text, changed=" ".join(changed))
+        raise
+    tell("reloaded", f"settings: {', '.join(changed) or 'nothing'} changed", changed=" ".join(changed))
     if left:
         log.warning("settings that need a restart: %s", ", ".join(left))
+    return changed, left
 
 
 def apply(node: PeerNode, new: Settings) -> tuple[list[str], list[str]]:

@@ -1,4 +1,6 @@
-"""Answers the requests of `engine/node/control.py`. They need the root's token."""
+"""Answers the requests of `engine/node/control.py`. They need the root's token; a reload also takes the
+users who may steer the node.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +10,12 @@ from typing import TYPE_CHECKING
 import msgspec
 from aiohttp import web
 
-from megalfs.engine.node.control import OPTIONS_PATH, UNPUBLISHED_PATH, SeedOptions
+from megalfs.engine.node.control import OPTIONS_PATH, RELOAD_PATH, UNPUBLISHED_PATH, Reloaded, SeedOptions
+from megalfs.engine.node.http.callers import may_steer
 from megalfs.engine.node.http.requests import read_json
-from megalfs.engine.node.reload import apply
+from megalfs.engine.node.reload import apply, reload
 from megalfs.engine.node.tracker_check import tracker_warnings
-from megalfs.errors import NotAuthorisedError, UsageError
+from megalfs.errors import MegalfsError, NotAuthorisedError, UsageError
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
@@ -48,4 +51,18 @@ def control_routes(node: PeerNode) -> list[web.RouteDef]:
         node.announcer.wake()
         return web.json_response({})
 
-    return [web.post(OPTIONS_PATH, take_options), web.post(UNPUBLISHED_PATH, close_unpublished)]
+    async def read_settings(request: web.Request) -> web.Response:
+        if not (node.guard.is_local(request) or may_steer(request)):
+            raise web.HTTPUnauthorized(text="megalfs: this needs the token of the root\n")
+        try:
+            changed, left = reload(node)
+            answer = Reloaded(tuple(changed), tuple(left))
+        except MegalfsError as error:
+            answer = Reloaded(error=str(error), hint=error.hint)
+        return web.json_response(msgspec.to_builtins(answer))
+
+    return [
+        web.post(OPTIONS_PATH, take_options),
+        web.post(RELOAD_PATH, read_settings),
+        web.post(UNPUBLISHED_PATH, close_unpublished),
+    ]
