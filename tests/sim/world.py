@@ -17,8 +17,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from megalfs.engine.formats.ids import ManifestId
+from megalfs.engine.net.web.connections import CONNECTIONS_FIRST
 from megalfs.engine.protocol.bitfield import Bitfield, Run
 from megalfs.engine.protocol.messages import CancelRequest, HaveRuns, Request, SwarmMessage
+from megalfs.engine.protocol.pipe import Pipe
 from megalfs.engine.protocol.topology import Labels, Tier, tier_between
 from megalfs.engine.swarm.core.effects import Ban, Cancel, Completed, Fetch, PeerId, Send, Serve
 from megalfs.engine.swarm.core.params import SwarmParams
@@ -375,7 +377,8 @@ class World:
     def connect_origin(self, node: Node, origin: Host) -> None:
         peer = PeerId(next(self._numbers))
         node.origins[peer] = origin
-        node.swarm.connected(peer, kind=PeerKind.ORIGIN, tier=Tier.ORIGIN, now=self.clock.now)
+        pipe = Pipe(round_trip_s=self.origin_delay_s, connections=CONNECTIONS_FIRST)
+        node.swarm.connected(peer, kind=PeerKind.ORIGIN, tier=Tier.ORIGIN, now=self.clock.now, pipe=pipe)
         node.pump()
 
     def disconnect(self, one: Node, two: Node) -> None:

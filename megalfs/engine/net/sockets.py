@@ -52,6 +52,8 @@ LONG_RUN_BYTES = 4 << 20
 # conda's Python is built with old headers, which lack the name.
 TCP_NOTSENT_LOWAT: int = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else 0)
 
+_MIN_RTT = struct.Struct("148xI")  # `tcpi_min_rtt` in `struct tcp_info` of <linux/tcp.h>
+
 
 class SocketOptions(Struct, frozen=True):
     """What the operator may set on bulk sockets. `congestion` names a TCP congestion control, "" the system's."""
@@ -248,6 +250,16 @@ def bytes_waiting(sock: socket.socket | TlsSocket) -> int:
         return int.from_bytes(fcntl.ioctl(sock, termios.FIONREAD, bytes(4)), sys.byteorder)
     except (OSError, ValueError):  # it is closed
         return 0
+
+
+def round_trip_s(sock: socket.socket | TransportSocket) -> float:
+    """The shortest round trip that TCP has seen, or 0. A busy process does not lengthen it."""
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
+        (microseconds,) = _MIN_RTT.unpack(info)
+    except (OSError, AttributeError, struct.error):  # it is closed, or the system is not Linux
+        return 0.0
+    return float(microseconds) / 1e6 if microseconds < 0xFFFFFFFF else 0.0
 
 
 def abort(sock: socket.socket) -> None:

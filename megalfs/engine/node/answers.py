@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from megalfs.engine.store.foreign import FoundFiles
 
 PART_BYTES = 512 << 10  # per manifest part; swarm messages wait behind one part at most
+SHORT_BYTES_MAX = 16 << 20  # the manifest of such a blob has a few kB, and travels with the offer
 HASHING_S = 2.0  # enough to hash a gigabyte or two
 # An answer waits this long for a file that is being hashed. Askers allow a little more (`plan.GATHER_S`).
 BRIEF_HASHING_S = 0.4
@@ -84,6 +85,11 @@ class Answers:
             held = await for_asker(self._held, asker, oid)
         if held.ready_s and await self._hashed(oid, max(0.0, due_at - now())):
             held = await for_asker(self._held, asker, oid)
+        if wanted.wants_manifest and held.manifests and held.manifests[0].size <= SHORT_BYTES_MAX:
+            with suppress(MegalfsError):  # a request for the manifest reports the error
+                first = WantedManifest(oid.raw, ManifestId.parse(held.manifests[0].manifest).raw, 0)
+                part = await self._manifest(asker, first)
+                held.encoded = part.octets if len(part.octets) == part.size else b""
         return held
 
     async def _is_new(self, asker: Asker, oid: Oid) -> bool:

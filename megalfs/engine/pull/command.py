@@ -27,6 +27,7 @@ from megalfs.engine.protocol.tally import Snapshot, Tally
 from megalfs.engine.publish.ingest import publish_bytes
 from megalfs.engine.publish.moves import follow_move
 from megalfs.engine.publish.publish_tree import shard_notes
+from megalfs.engine.pull.at_once import FilesAtOnce
 from megalfs.engine.pull.blob.blob import Pull, joinable_pulls
 from megalfs.engine.pull.from_disk import FromDisk
 from megalfs.engine.pull.job import Job, Jobs, is_small, sum_snapshots
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Enough to hide the round trips of small files. One large file saturates the machine by itself.
+# Enough to hide the round trips of small files on a short link. One large file saturates the machine by itself.
 PULLS_AT_ONCE = 4
 # A short file from a distant server mostly waits for round trips. The Hub's clients also fetch eight at once.
 SHORT_PULLS_AT_ONCE, SHORT_BYTES_MAX = 8, 8 << 20
@@ -73,8 +74,8 @@ class PullSet:
         self._cwd = cwd
         self._uses_lan = uses_lan
         self._jobs = Jobs()
-        self._slots = asyncio.Semaphore(PULLS_AT_ONCE)
-        self._short_slots = asyncio.Semaphore(SHORT_PULLS_AT_ONCE)
+        self._slots = FilesAtOnce(node.peers, PULLS_AT_ONCE)
+        self._short_slots = FilesAtOnce(node.peers, SHORT_PULLS_AT_ONCE)
         self._unknown: list[tuple[str, MegalfsError]] = []  # targets that could not be resolved
         self._trees: list[TreeDirectory] = []
         self._opened = ExitStack()  # also has the trees that failed to begin
@@ -431,7 +432,7 @@ class PullSet:
         slots = self._short_slots if self._is_short_download(job) else self._slots
         joinable, oid = joinable_pulls(self._node), job.wanted.oid
         # Jobs for the same blob run in turn, so the second finds it on this disk. A queued job delays no client.
-        async with slots, self._node.swarms.turn(oid):
+        async with slots.turn(job.wanted.size), self._node.swarms.turn(oid):
             request = lost = None
             try:
                 if job.pull is None:

@@ -27,7 +27,8 @@ from megalfs.engine.net.peer.session import Session
 from megalfs.engine.net.peer.sinks import BaseReader, LaneReporter, Sink
 from megalfs.engine.net.peer.stream import ACCESS_CHECK_S
 from megalfs.engine.net.web.http import shown_url
-from megalfs.engine.net.web.webseed import NoRangeError, OriginLimitError, WebSeed, WebSeedReports
+from megalfs.engine.net.web.origin_runs import WebSeed, WebSeedReports
+from megalfs.engine.net.web.webseed import NoRangeError, OriginLimitError
 from megalfs.engine.protocol.bitfield import Bitfield, Run
 from megalfs.engine.protocol.codec import encode
 from megalfs.engine.protocol.messages import (
@@ -40,6 +41,7 @@ from megalfs.engine.protocol.messages import (
     SwarmMessage,
 )
 from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.pipe import FIRST_RATE
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.protocol.topology import Labels, Tier, tier_between
 from megalfs.engine.store.open_blob import OpenBlob
@@ -132,6 +134,7 @@ class SwarmDriver:
         self._source = source
         self._may_read = may_read
         self._labels = labels
+        self._params = params
         self._sink = sink
         self._proofs = ChunkProofs(manifest) if sink is None else sink.proofs
         self._arrival = arrival
@@ -210,6 +213,21 @@ class SwarmDriver:
                 self._accept_deferred(session)
         return end
 
+    def join_seeder(self, session: Session) -> asyncio.Event:
+        """As `join`, for a peer that has offered the whole blob. A request follows at once.
+
+        That saves two round trips. It is done only if the link holds a whole run, since other leechers may request
+        the same one.
+        """
+        is_new = self.manifest.id not in session.joins_sent
+        end = self.join(session)
+        is_worth_it = session.pipe.window_bytes(FIRST_RATE) >= self._params.run_bytes_initial
+        if is_new and is_worth_it and not end.is_set() and self._may_read(session.key, self.manifest.oid):
+            self.joined(session, self.parts.count)
+            self.swarm.presume_seeder(PeerId(session.id), now=self._loop.time())
+            self._step()
+        return end
+
     def _accept_deferred(self, session: Session) -> None:
         messages = self._deferred.pop(session)
         self.joined(session, self.parts.count)
@@ -261,7 +279,7 @@ class SwarmDriver:
         self._sessions[peer] = session
         self.names[peer] = session.name
         if self._sink is not None and not self.swarm.is_complete:
-            self._peers.want_lanes(session, self._lanes_per_session())
+            self._want_lanes(session)
         tier = tier_between(self._labels, session.hello.labels)
         self.swarm.connected(
             peer,
@@ -273,6 +291,7 @@ class SwarmDriver:
             # A node with several peers starts with short runs, because they may join and exchange pieces.
             link_rate=session.down.rate(self._loop.time()) if len(self._peers.sessions) == 1 else 0.0,
             link=session.down,
+            pipe=session.pipe,
         )
         self._step()
 
@@ -335,11 +354,13 @@ class SwarmDriver:
         """Sets the number of peers that have joined or are about to. A single peer gets a second lane."""
         self._expected_count = count
         for session in self._sessions.values():
-            self._peers.want_lanes(session, self._lanes_per_session())
+            self._want_lanes(session)
 
-    def _lanes_per_session(self) -> int:
-        # Two threads fill two cores. With several peers one lane each is enough, and more only add overhead.
-        return 2 if max(self._expected_count, len(self._sessions)) <= 1 else 1
+    def _want_lanes(self, session: Session) -> None:
+        sources, pipe = max(1, self._expected_count, len(self._sessions)), session.pipe
+        # Two threads fill two cores. With several peers one lane each is enough, unless the link is long.
+        count = max(2 if sources == 1 else 1, pipe.connections_for(session.down.rate(self._loop.time())))
+        self._peers.want_lanes(session, max(count, pipe.first_connections() // sources))
 
     def left(self, session: Session) -> None:
         """Removes a peer whose session ended or that left the swarm."""
@@ -380,6 +401,7 @@ class SwarmDriver:
                 if len(messages) > DEFERRED_MESSAGES_MAX:
                     self._dismiss(session)
             return
+        session.measure()
         self.swarm.received(peer, message, now=self._loop.time())
         self._step()
 
@@ -412,8 +434,9 @@ class SwarmDriver:
             progress,
             arriving=lambda *run: report(self._arriving, *run, may_wait=not self.has_leechers),
             failed=partial(report, self._origin_failed),
+            widened=partial(report, self._origin_widened),
         )
-        self._web_seeds[peer] = WebSeed(
+        self._web_seeds[peer] = seed = WebSeed(
             url,
             proxies=proxies,
             headers=headers,
@@ -422,8 +445,15 @@ class SwarmDriver:
             limiter=limiter,
             is_beside_peers=bool(self._sessions),
         )
-        self.swarm.connected(peer, kind=PeerKind.ORIGIN, tier=Tier.ORIGIN, now=self._loop.time())
+        self.swarm.connected(
+            peer, kind=PeerKind.ORIGIN, tier=Tier.ORIGIN, now=self._loop.time(), pipe=seed.pipe
+        )
         self._step()
+
+    def _origin_widened(self, peer: PeerId) -> None:
+        if not self._is_closed:
+            self.swarm.widened(peer, now=self._loop.time())
+            self._step()
 
     def _origin_failed(self, peer: PeerId, first: int, count: int, error: MegalfsError) -> None:
         if peer not in self._web_seeds:
@@ -475,7 +505,10 @@ class SwarmDriver:
             self.names.setdefault(PeerId(session.id), session.name)
             size = self.parts.extent(first, count)[1]
             session.totals.bytes_in += size
-            session.down.add(size, self._loop.time())
+            session.pipe.heard_at = now = self._loop.time()
+            session.down.add(size, now)
+            if session.pipe.connections_for(session.down.rate(now)) > session.pipe.connections:
+                self._want_lanes(session)
         self._verified_many([(PeerId(session.id), first, count) for session, first, count in parts])
 
     def corrupt(self, session: Session, pieces: list[int]) -> None:
@@ -492,6 +525,8 @@ class SwarmDriver:
 
     def progressed(self, session: Session, size: int) -> None:
         """A slow peer sent part of a granule, and will not complete it soon."""
+        if size >= self._params.progress_bytes_min:
+            session.pipe.heard_at = self._loop.time()
         self._progressed(PeerId(session.id), size)
 
     def saved(self, session: Session, size: int) -> None:

@@ -301,6 +301,7 @@ class Peers:
             tune(connection.socket, self._options.socket)
         control = Control(connection)
         try:
+            greeted_at = self._loop.time()
             control.greet(self._hello(connection))
             hello = await control.greeting()
             self._check(control.peer, hello)
@@ -318,6 +319,7 @@ class Peers:
             dialled={(host, port)},
             addresses=[HostPort(host, port)],
         )
+        self._measure_first(session, self._loop.time() - greeted_at)
         self._dial_s = max(self._dial_s / 2, self._loop.time() - started_at)
         return self._register(session)
 
@@ -339,18 +341,19 @@ class Peers:
             sock.close()
             return
         try:  # the connection now owns the socket, and closes it on any error
+            accepted_at = self._loop.time()
             await connection.shake()
             if opens_stream(await connection.peek(FIRST_BYTES)):
                 self.streams.take(connection)
             else:
-                await self._accept_control(connection)
+                await self._accept_control(connection, self._loop.time() - accepted_at)
         except MegalfsError as error:
             log.debug("a connection was refused: %s", error)
         except asyncio.CancelledError:
             connection.abort()
             raise
 
-    async def _accept_control(self, connection: Connection) -> None:
+    async def _accept_control(self, connection: Connection, handshake_s: float) -> None:
         control = Control(connection)
         try:
             hello = await control.greeting()
@@ -380,8 +383,18 @@ class Peers:
             addresses=_addresses_of(hello, host),
             number=number,
         )
+        self._measure_first(session, handshake_s)
         if self._register(session) is session:
             self._by_number[number] = session
+
+    def _measure_first(self, session: Session, exchange_s: float) -> None:
+        """Sets the round trip. If TCP sees only a part of the way, one exchange of the handshake stands in for it."""
+        connection = session.control.connection
+        is_tunnel = is_loopback(session.host) and not self._is_local(connection, session.hello)
+        session.is_direct = bool(session.host) and not is_tunnel
+        session.measure()
+        if not session.is_direct:
+            session.pipe.measured(exchange_s)
 
     def _make_room(self, host: str) -> None:
         """At the session limit, evicts an idle session, or else one from the busiest network.
@@ -576,6 +589,7 @@ class Peers:
         if missing <= 0 or session.is_closed:
             return
         session.lanes_wanted += missing
+        session.pipe.connections = session.lanes_wanted
         if session.is_dialer:
             self._dial_lanes(session, Bulk.FROM_ANSWERER, missing)
         else:
@@ -674,6 +688,7 @@ class Peers:
 
         lane = SendLane(path, session.uploads, limiter=self._limits.up(self._tier(session)), closed=closed)
         session.send_lanes.add(lane)
+        session.pipe.connections_out = len(session.send_lanes)
         self._start(session, lane)
 
     def _start_receiving(self, session: Session, path: Lane) -> None:

@@ -22,6 +22,7 @@ class WantedBlob(Struct):
     """`offers`: requests the manifests under which the peer has pieces of a blob."""
 
     oid: Digest32
+    wants_manifest: bool = False
 
 
 class HeldManifest(Struct):
@@ -38,11 +39,13 @@ class Held(Struct):
     """All offered manifests. If the blob is still being hashed, `ready_s` gives the seconds until a retry.
 
     `readers` is the access list of a restricted blob. The caller is a reader, and serves the blob only to readers.
+    `encoded` is the first manifest itself, if the caller wants it and the blob is short. That saves a round trip.
     """
 
     manifests: list[HeldManifest]
     ready_s: float = 0.0
     readers: Annotated[list[Digest32], Meta(max_length=READERS_MAX)] | None = None
+    encoded: bytes = b""
 
 
 class WantedManifest(Struct):

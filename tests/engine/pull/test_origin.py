@@ -355,7 +355,7 @@ def test_cancelled_runs_are_not_read() -> None:
     from megalfs.engine.chunk.growing import Growing
     from megalfs.engine.net import reach
     from megalfs.engine.net.peer.sinks import LaneReporter
-    from megalfs.engine.net.web.webseed import WebSeed, WebSeedReports
+    from megalfs.engine.net.web.origin_runs import WebSeed, WebSeedReports
     from megalfs.engine.protocol.bitfield import Run
     from megalfs.engine.protocol.signing import SigningKey
 

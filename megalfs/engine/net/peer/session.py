@@ -20,11 +20,13 @@ from megalfs.engine.formats.ids import ManifestId
 from megalfs.engine.net.peer.connection import HANDSHAKE_S_MAX, Connection
 from megalfs.engine.net.peer.lanes import LaneUpload, ReceiveLane, SendLane
 from megalfs.engine.net.peer.sealed import Counts
+from megalfs.engine.net.sockets import round_trip_s
 from megalfs.engine.net.tasks import wait_at_most
 from megalfs.engine.protocol.codec import Decoder, encode
 from megalfs.engine.protocol.messages import Hello, Message, Refuse
 from megalfs.engine.protocol.meter import Meter
 from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.pipe import Pipe
 from megalfs.engine.protocol.places import is_loopback
 from megalfs.engine.protocol.refusals import error_of, refusal_of
 from megalfs.errors import MegalfsError, RemoteProtocolError, TemporaryError
@@ -133,6 +135,8 @@ class Session(Struct, eq=False):
         dialled: the addresses at which we reached the peer.
         source: the peer's source host with its advertised port, if it dialled us.
         down: the rate of verified pieces from the peer, over all swarms.
+        pipe: the round trip, and the number of lanes.
+        is_direct: whether TCP ends at the peer, and not at a relay, a proxy or a tunnel.
         joins_sent: the swarms that we told the peer we joined. Each event is set once the peer is not in that swarm.
         addresses: the peer's known addresses, for others to dial. The first is the observed or advertised one.
     """
@@ -152,6 +156,8 @@ class Session(Struct, eq=False):
     addresses: list[HostPort] = field(default_factory=list)
     totals: SessionTotals = field(default_factory=SessionTotals)
     down: Meter = field(default_factory=lambda: Meter(asyncio.get_running_loop().time()))
+    pipe: Pipe = field(default_factory=Pipe)
+    is_direct: bool = True
     uploads: queue.SimpleQueue[LaneUpload | None] = field(default_factory=queue.SimpleQueue)
     receive_lanes: set[ReceiveLane] = field(default_factory=set)
     send_lanes: set[SendLane] = field(default_factory=set)
@@ -181,6 +187,11 @@ class Session(Struct, eq=False):
     def is_closed(self) -> bool:
         """Whether the session has ended."""
         return self.closed.is_set()
+
+    def measure(self) -> None:
+        """Updates the round trip. The first one may have included a full queue."""
+        if self.is_direct and not self.is_closed:
+            self.pipe.measured(round_trip_s(self.control.connection.socket))
 
     def send(self, message: Message) -> None:
         """Queues one control message; a peer that reads nothing is closed."""

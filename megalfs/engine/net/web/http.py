@@ -252,6 +252,7 @@ class HttpConnection:
         """
         assert parts.hostname is not None
         self.parts = parts
+        self.answer_s = 0.0  # from the last request to its answer, without handshakes
         self._proxy = through = Proxy.of(parts, proxies) if proxies else None
         if through is not None:
             reach.name([f"http://{HostPort(through.host, through.port)}"])
@@ -340,8 +341,10 @@ class HttpConnection:
         self, method: str, target: str, body: bytes | Iterable[bytes] | None, headers: Mapping[str, str]
     ) -> http.client.HTTPResponse:
         self._connect()
+        asked_at = time.monotonic()
         self.http.request(method, target, body=body, headers=headers)
         sock, response = self.http.sock, self.http.getresponse()
+        self.answer_s = time.monotonic() - asked_at
         self._detached = (sock, response) if response.will_close else None
         return response
 

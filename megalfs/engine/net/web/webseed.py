@@ -1,9 +1,8 @@
-"""Web seeds: a plain HTTP server with Range as a source of pieces (the idea of BEP 19), or of the whole blob.
+"""Reads ranges of a blob, or all of it, from a plain HTTP server over one connection. `parallel.py` uses several.
 
-An origin is asked for runs like a peer, and its bytes pass the same verification. It has its own threads, each with one
-keep-alive connection. These failures are distinguished, since each needs a different reaction: the file is missing, the
-server refuses, it ignores Range (usable for the whole file only), the file changed during the download, or the server
-is unavailable or limits the rate.
+These failures are distinguished, since each needs a different reaction: the file is missing, the server refuses, it
+ignores Range (usable for the whole file only), the file changed during the download, or the server is unavailable or
+limits the rate.
 
 Three kinds of recovery cost nothing. A connection that breaks after delivering data is resumed, since some servers
 close every connection after a megabyte. A redirect's target is cached only until it fails, since signed URLs expire.
@@ -15,20 +14,15 @@ from __future__ import annotations
 import http.client
 import logging
 import math
-import queue
 import re
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
 from urllib.parse import quote
 
-from msgspec import Struct
-
-from megalfs.engine.chunk.growing import Growing
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.net.limiter import Limiter
-from megalfs.engine.net.peer.sinks import Fill, GranuleBuffer, LaneReporter, Receiver, Sink
+from megalfs.engine.net.peer.sinks import Fill
+from megalfs.engine.net.web.connections import Share
 from megalfs.engine.net.web.http import (
     REDIRECTS_MAX,
     RETRY_AFTER_S_MAX,
@@ -42,11 +36,9 @@ from megalfs.engine.net.web.http import (
 )
 from megalfs.engine.net.web.routes import LinkHeaders
 from megalfs.engine.net.web.signed_urls import signed
-from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import (
     IntegrityError,
-    MegalfsError,
     OriginRefusedError,
     RemoteProtocolError,
     TemporaryError,
@@ -58,9 +50,6 @@ READERS_HEADER = "Megalfs-Readers"  # in a node's response: the access list of a
 # The bytes per progress report. Reads from a slow origin are small, or the origin would seem stalled.
 READ_BYTES_FIRST, READ_BYTES = 8 << 10, 1 << 20
 SIGN_S = 0.5
-LANES = 2
-SKIPPED_COPIES_MAX = 3  # limits the bytes discarded at a server without Range, in blob sizes
-GROWING_LANES = 4  # one node reads for all, and the origin may limit the rate per connection
 RESUME_BYTES_MIN = 4 << 10  # a connection that broke after fewer bytes is not resumed at once
 ANSWER_BYTES_MAX = 50_000_000_000  # CloudFront, the Hub's CDN, answers 400 to a request for more
 PART_BYTES = 1 << 30  # the length of the ranges in which a larger file is read
@@ -106,6 +95,10 @@ class NoRangeError(RemoteProtocolError):
 
 class GarbledError(TemporaryError):
     """TLS found that bytes were changed between the server and this machine."""
+
+
+class CrowdedError(TemporaryError):
+    """The server has refused one of a download's connections. The others go on, and can take its request."""
 
 
 class OriginLimitError(TemporaryError, OriginRefusedError):
@@ -185,13 +178,16 @@ class Origin:
         headers: Mapping[str, str] | None = None,
         private: SigningKey | None = None,
         may_pause: bool = True,
+        share: Share | None = None,
     ) -> None:
         """
         Args:
             private: the key to authenticate with, if the server is a node.
             may_pause: wait for a busy server, if it says how long.
+            share: that of the download's other connections.
         """
         self.url = url
+        self.share = share or Share(url)
         self.readers: tuple[str, ...] = ()  # the blob's access list, from the last response
         self._private = private
         self._may_pause = may_pause
@@ -203,7 +199,8 @@ class Origin:
         self._goal: tuple[str, dict[str, str]] | None = None
         self._connection: HttpConnection | None = None
         self._read_bytes = READ_BYTES_FIRST  # follows the speed of the connection
-        self._etag: str | None = None
+        self._etags: list[str] = []  # the first one that the server sent
+        self._is_one_version = False
         self._is_cut = threading.Event()
 
     @property
@@ -211,12 +208,33 @@ class Origin:
         """The URL for display, without its query."""
         return shown_url(self.url)
 
+    def twin(self) -> Origin:
+        """The same blob over another connection. It skips the redirects that this one has followed."""
+        twin = Origin(
+            self.url,
+            proxies=self._proxies,
+            headers=self._link,
+            private=self._private,
+            may_pause=self._may_pause,
+            share=self.share,
+        )
+        twin._goal = self._goal
+        if self._is_one_version:
+            twin._etags, twin._is_one_version = self._etags, True
+        return twin
+
+    def demand_one_version(self) -> None:
+        """Makes all later twins insist on one ETag. Verified bytes need not, and mirrors behind one name may differ."""
+        self._is_one_version = True
+
     def size(self) -> int | None:
         """The blob's size in bytes, if the server reports it. Raises the errors of `check_status`.
 
         It requests one byte, since a signed URL often does not allow HEAD.
         """
         response = self._open({"Range": "bytes=0-0"})
+        if response.status == 206 and response.length == 1 and self._connection is not None:
+            self._connection.skip_body()  # the first range can use the connection
         self.close()
         check_status(response.status, self.name)
         match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
@@ -331,6 +349,7 @@ class Origin:
                     if not count:
                         raise TemporaryError(f"{self.name} closed the connection in the middle of an answer")
                     got += count
+                    self.share.arrived(count)
                     if got < len(view):
                         progressed(count)
             except (OSError, http.client.HTTPException) as error:
@@ -400,12 +419,16 @@ class Origin:
     def _open(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:
         """Sends the request, and retries if a busy server says how long to wait. Raises OriginLimitError."""
         pauses_left, paused_s = BUSY_MAX if self._may_pause else 0, 0.0
+        asked_at = time.monotonic()
         while (response := self._follow(headers)).status in {429, 503}:
             self.close()
+            self.share.refused(asked_at)
             reply = Reply(response.status, dict(response.headers), b"", self.name)
             if reply.status == 429 and isinstance(self._link, PausingLink) and self._link.takes_pause(reply):
                 raise OriginLimitError(reply, paused_s=math.inf)  # the swarm drops the origin
             pause_s = wanted_pause_s(reply)
+            if pause_s is None and self.share.open > self.share.count:
+                raise CrowdedError(f"{self.name} refused a further connection ({reply.status})")
             if not pauses_left or pause_s is None or pause_s > (self._link.pause_s_max or RETRY_AFTER_S_MAX):
                 if response.status == 429:
                     raise OriginLimitError(reply, paused_s=paused_s)
@@ -449,6 +472,8 @@ class Origin:
             if self._is_cut.is_set():  # `cut` may have run before this connection existed
                 raise TemporaryError("the pull has ended")
             response = self._connection.request("GET", url, headers={**route.headers, **own, **headers})
+            if response.status == 206:
+                self.share.answered(self._connection.answer_s)
             self.readers = tuple(response.headers.get(READERS_HEADER, "").split())
             if response.status not in {301, 302, 303, 307, 308} or self._private is not None:
                 self._goal = None if url == self._at or response.status >= 400 else (url, own)
@@ -477,14 +502,15 @@ class Origin:
     def _same_file(
         self, response: http.client.HTTPResponse, total: int, reported: str | None
     ) -> http.client.HTTPResponse:
-        etag = response.headers.get("ETag", "").removeprefix("W/") or self._etag
+        etag = response.headers.get("ETag", "").removeprefix("W/")
         if reported not in {None, "*"} and reported != str(total):
             self.close()
             raise RemoteProtocolError(f"{self.name} has {reported} bytes instead of {total}")
-        if self._etag is not None and etag != self._etag:
+        if etag and not self._etags:
+            self._etags.append(etag)
+        if etag and etag != self._etags[0]:
             self.close()
             raise RemoteProtocolError(f"{self.name} changed while it was read")
-        self._etag = etag
         return response
 
 
@@ -497,193 +523,3 @@ def blocks(response: http.client.HTTPResponse, url: str, size: int) -> Iterator[
         raise _broken_answer(url, error) from error
     if response.length:  # read1 does not report a truncated body
         raise TemporaryError(f"{url} ended early")
-
-
-class _ForwardReader:
-    """Reads ranges from a server without Range: it skips ahead in one answer, and starts over to go back."""
-
-    def __init__(self, origin: Origin, total: int) -> None:
-        self.origin = origin
-        self.is_needed = False
-        self._total = total
-        self._read: Fill | None = None
-        self._at = self._skipped = 0
-
-    def fill_at(self, offset: int, pace: Callable[[int], None]) -> Fill:
-        """As `Origin.fill_range`. `pace` is called with the size of each block that is skipped."""
-        if self._read is None or offset < self._at:
-            if self._skipped + offset > SKIPPED_COPIES_MAX * self._total:
-                raise NoRangeError(f"{self.origin.name} ignores Range")
-            self.origin.close()
-            self._read = None
-            response = self.origin.fetch_range(0, self._total, self._total)
-            self._read, self._at = self.origin.fill_from(response), 0
-        scratch = memoryview(bytearray(min(READ_BYTES, offset - self._at)))
-        while block := scratch[: offset - self._at]:
-            pace(len(block))
-            self._fill(block, lambda _: None)
-            self._skipped += len(block)
-        return self._fill
-
-    def _fill(self, view: memoryview, progressed: Callable[[int], None]) -> None:
-        read, self._read = self._read, None  # a failure leaves the position unknown
-        assert read is not None
-        read(view, progressed)
-        self._read, self._at = read, self._at + len(view)
-
-
-class _RunQueue:
-    """The runs that the lanes of one web seed fetch. At a server without Range the lanes take turns, in order."""
-
-    def __init__(self, forward: _ForwardReader | None) -> None:
-        self.wanted: queue.SimpleQueue[Run | None] = queue.SimpleQueue()
-        self.unwanted: set[Run] = set()
-        self.forward = forward
-        self._taking, self._turn = threading.Lock(), threading.Lock()
-
-    @contextmanager
-    def take(self) -> Iterator[tuple[Run | None, _ForwardReader | None]]:
-        """Waits for the next run. Yields the forward reader with it if the server needs one."""
-        with ExitStack() as stack:
-            with self._taking:
-                run = self.wanted.get()
-                forward = self.forward if self.forward is not None and self.forward.is_needed else None
-                if forward is not None:
-                    stack.enter_context(self._turn)
-            yield run, forward
-
-    def close(self) -> None:
-        """Closes the forward reader's connection."""
-        if self.forward is not None:
-            with self._turn:
-                self.forward.origin.close()
-
-
-class WebSeedReports(Struct, frozen=True):
-    """The callbacks of a web seed's threads: a `LaneReporter`, and one each for a run's start and failure."""
-
-    progress: LaneReporter
-    arriving: Callable[[int, int], None]
-    failed: Callable[[int, int, MegalfsError], None]
-
-
-class WebSeed:
-    """A plain HTTP server that has the whole blob of a pull, asked over a few connections."""
-
-    def __init__(
-        self,
-        url: str,
-        *,
-        proxies: Mapping[str, str],
-        headers: Mapping[str, str],
-        sink: Sink,
-        reports: WebSeedReports,
-        limiter: Limiter,
-        is_beside_peers: bool = False,
-    ) -> None:
-        """
-        Args:
-            headers: sent only to this server.
-            is_beside_peers: also use a server without Range. Without peers, one plain stream reads it better.
-        """
-        is_growing = isinstance(sink.manifest, Growing)
-        forward = _ForwardReader(Origin(url, proxies=proxies, headers=headers), sink.manifest.size)
-        self._runs = _RunQueue(forward if is_beside_peers and not is_growing else None)
-        self._lanes = [
-            _Lane(Origin(url, proxies=proxies, headers=headers), self._runs, sink, reports, limiter)
-            for _ in range(GROWING_LANES if is_growing else LANES)
-        ]
-        for lane in self._lanes:
-            lane.start()
-
-    def fetch(self, run: Run) -> None:
-        """Queues a run."""
-        self._runs.unwanted.discard(run)
-        self._runs.wanted.put(run)
-
-    def cancel(self, run: Run) -> None:
-        """Cancels a queued run. No more of it is read."""
-        self._runs.unwanted.add(run)
-
-    def close(self) -> None:
-        """Aborts the connections. Queued and active runs either fail or are never reported."""
-        for lane in self._lanes:
-            lane.shut()
-            self._runs.wanted.put(None)
-
-
-class _Lane(threading.Thread):
-    """Fetches the runs of the queue over one connection, in order, into the sink of the pull."""
-
-    def __init__(
-        self,
-        origin: Origin,
-        runs: _RunQueue,
-        sink: Sink,
-        reports: WebSeedReports,
-        limiter: Limiter,
-    ) -> None:
-        super().__init__(name="megalfs-origin", daemon=True)
-        self._origin = origin
-        self._runs = runs
-        self._sink = sink
-        self._reports = reports
-        self._limiter = limiter
-        self._stopping = threading.Event()
-
-    def run(self) -> None:
-        buffer = GranuleBuffer()
-        receiver = Receiver(buffer, self._reports.progress)
-        try:
-            while not self._stopping.is_set():
-                with self._runs.take() as (run, forward):
-                    if run is None:
-                        return
-                    try:
-                        if run not in self._runs.unwanted:
-                            self._fetch(receiver, run, forward)
-                    except MegalfsError as error:
-                        self._origin.close()
-                        if (
-                            isinstance(error, NoRangeError)
-                            and forward is None
-                            and self._runs.forward is not None
-                        ):
-                            self._runs.forward.is_needed = True
-                            self._runs.wanted.put(run)
-                        elif run not in self._runs.unwanted:
-                            self._reports.failed(*run, error)
-        finally:
-            self._origin.close()
-            self._runs.close()
-            buffer.close()
-
-    def shut(self) -> None:
-        """Ends the lane from another thread. The caller must also queue a None, to wake an idle lane."""
-        self._stopping.set()
-        self._origin.cut()
-        if self._runs.forward is not None:
-            self._runs.forward.origin.cut()
-
-    def _fetch(self, receiver: Receiver, run: Run, forward: _ForwardReader | None) -> None:
-        manifest = self._sink.manifest
-        offset, size = manifest.parts.extent(*run)
-        self._reports.arriving(*run)
-
-        def pace(count: int) -> None:
-            if self._stopping.is_set() or run in self._runs.unwanted:
-                raise TemporaryError("the run was cancelled")
-            self._limiter.wait(count, self._stopping)
-
-        read = (
-            self._origin.fill_range(offset, size, manifest.size)
-            if forward is None
-            else forward.fill_at(offset, pace)
-        )
-
-        def fill(view: memoryview, progressed: Callable[[int], None]) -> None:
-            pace(len(view))
-            read(view, progressed)
-
-        if not receiver.receive(fill, self._sink, *run, has_proofs=False):
-            self._origin.close()

@@ -507,7 +507,8 @@ class Attempt:
             session = await self._node.peers.connect(address.host, address.port)
             joined_at = self._loop.time()
             if await self._accepts(session):
-                await self.driver.join(session).wait()
+                is_seeder = address in self.candidate.seeders and not (dial.failures or self._check)
+                await (self.driver.join_seeder if is_seeder else self.driver.join)(session).wait()
             if self._loop.time() - joined_at > dial.pause_s:  # a shorter session keeps the backoff
                 dial.pause_s = RECONNECT_S_MIN
         except MegalfsError as error:

@@ -69,6 +69,7 @@ class _AskedPeer(Struct):
     is_asked: bool = False
     offers: list[Offer] = field(default_factory=list)
     readers: list[NodeKey] | None = None  # None if the peer says that the blob is public
+    encoded: bytes = b""  # the manifest of its first offer, if it has sent that too
     error: MegalfsError | None = None
     retry_s: float = RETRY_S_MIN
     away_at: float = -math.inf  # the time of its latest answer that was not an offer
@@ -196,11 +197,13 @@ class Offers:
         seeded = peer.seeds()
         async with self._slots:
             try:
-                key, held = await _ask_held(self._calls, peer.address, self.oid)
+                key, held = await _ask_held(
+                    self._calls, peer.address, self.oid, wants_manifest=not self.offers()
+                )
                 peer.readers = None if held.readers is None else list(map(NodeKey, held.readers))
                 if peer.readers is not None:
                     await self._restricted(peer.address, peer.readers)
-                peer.offers = _offers_of(peer.address, key, held)
+                peer.offers, peer.encoded = _offers_of(peer.address, key, held), held.encoded
                 peer.answer, peer.error = PeerAnswer.OFFERS, None
             except NotFoundError as error:
                 peer.answer, peer.error, peer.offers = PeerAnswer.NOT_FOUND, error, []
@@ -238,7 +241,7 @@ class Offers:
         try:
             while peers or asked:
                 if peers:
-                    work = fetch_manifest(self._calls, peers.pop(0), self.oid, manifest_id, size_max=size_max)
+                    work = self._fetch(self._peers[peers.pop(0)], manifest_id, size_max=size_max)
                     asked.add(asyncio.create_task(work))
                 # If this peer is slow, the next one is asked in parallel.
                 done, asked = await asyncio.wait(
@@ -260,6 +263,11 @@ class Offers:
             for task in asked:
                 task.cancel()
         raise last
+
+    async def _fetch(self, peer: _AskedPeer, manifest_id: ManifestId, *, size_max: int | None) -> Manifest:
+        if peer.encoded and peer.offers and peer.offers[0].manifest_id == manifest_id:
+            return await _checked(peer.encoded, peer.address, self.oid, manifest_id, size_max=size_max)
+        return await fetch_manifest(self._calls, peer.address, self.oid, manifest_id, size_max=size_max)
 
     async def close(self) -> None:
         """Stops asking."""
@@ -301,8 +309,10 @@ async def ask_offers(calls: Calls, peer: HostPort, oid: Oid) -> list[Offer]:
     return _offers_of(peer, *await _ask_held(calls, peer, oid))
 
 
-async def _ask_held(calls: Calls, peer: HostPort, oid: Oid) -> tuple[NodeKey, Held]:
-    ask = partial(calls.ask_with_key, peer, "offers", WantedBlob(oid.raw), Held)
+async def _ask_held(
+    calls: Calls, peer: HostPort, oid: Oid, *, wants_manifest: bool = False
+) -> tuple[NodeKey, Held]:
+    ask = partial(calls.ask_with_key, peer, "offers", WantedBlob(oid.raw, wants_manifest), Held)
     try:
         key, held = await ask()
     except DisconnectedError:  # one corrupt lane ends a session, although its peer is still there
@@ -340,7 +350,13 @@ async def fetch_manifest(
         if not part.octets or size > MANIFEST_BYTES_MAX:
             raise RemoteProtocolError(f"{peer} sent an empty or oversized manifest")
         encoded += part.octets
-    manifest = await asyncio.to_thread(Manifest.decode, bytes(encoded), oid=oid)
+    return await _checked(bytes(encoded), peer, oid, manifest_id, size_max=size_max)
+
+
+async def _checked(
+    encoded: bytes, peer: HostPort, oid: Oid, manifest_id: ManifestId, *, size_max: int | None
+) -> Manifest:
+    manifest = await asyncio.to_thread(Manifest.decode, encoded, oid=oid)
     if manifest.id != manifest_id:
         raise IntegrityError(f"{peer} sent a manifest that does not match {manifest_id}")
     if size_max is not None and manifest.size != size_max:

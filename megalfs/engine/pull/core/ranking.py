@@ -49,6 +49,7 @@ class Candidate(Struct, frozen=True):
     trusted_by: NodeKey | None
     has_states: bool
     is_vouched: bool = False  # a cluster member has the whole blob under this manifest
+    seeders: tuple[HostPort, ...] = ()  # those of `peers` that claim the whole blob
 
 
 def rank(
@@ -95,6 +96,7 @@ def _candidate(
         next(filter(None, (_signer(offer, trusted) for offer in offers)), None),
         any(offer.has_states for offer in offers),
         any(offer.is_complete and is_member(offer.key) for offer in offers),
+        tuple(offer.peer for offer in offers if offer.is_complete),
     )
 
 

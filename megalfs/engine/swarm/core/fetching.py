@@ -19,7 +19,9 @@ from megalfs.engine.swarm.core.picker import (
     outruns_nodes,
     pick,
     run_bytes,
+    travelling_grants,
     wanted_bytes,
+    window_bytes,
 )
 from megalfs.engine.swarm.core.state import SwarmState
 
@@ -75,9 +77,12 @@ class Fetching:
     def give_credit(self, peer: Peer) -> None:
         """Lets a granting seeder send more runs."""
         state = self._state
+        if peer.shows is not GRANTS or state.pieces.is_complete:
+            return
         granted = sum(flight.is_granted for flight in peer.flights)
-        count = state.params.credits - peer.credit_given - granted
-        if peer.shows is GRANTS and count > 0 and not state.pieces.is_complete:
+        now = peer.touched_at
+        credits_ = state.params.credits + travelling_grants(state, peer, peer.down.rate(now), now)
+        if (count := credits_ - peer.credit_given - granted) > 0:
             peer.credit_given += count
             state.send(peer, Credit(state.manifest, count))
 
@@ -355,7 +360,8 @@ class Fetching:
         return max(params.timeout_s_min, params.timeout_factor * self._mean_s)
 
     def _silent_at(self, peer: Peer) -> float:
-        return peer.touched_at + self._timeout_s()
+        # A node's lanes serve all blobs in turn, so its runs of this blob may wait behind others.
+        return max(peer.touched_at, peer.pipe.heard_at) + self._timeout_s()
 
     def _snub(self, peer: Peer, now: float) -> None:
         params = self._state.params
@@ -384,15 +390,24 @@ class Fetching:
         if not state.pieces.unasked:
             return
         rate = peer.down.rate(now)
-        shortest = known_run_bytes(state, peer) if peer.kind is NODE else origin_run_bytes(state, rate, now)
+        shortest = (
+            known_run_bytes(state, peer) if peer.kind is NODE else origin_run_bytes(state, peer, rate, now)
+        )
         size = max(self._run_bytes(rate, now), shortest)
         params, rate_total = state.params, self.rate.rate(now)
         wanted = wanted_bytes(params, peer, rate=rate, rate_total=rate_total, size=size)
         flights, bytes_of = peer.flights, state.pieces.bytes_of
         outstanding = sum(bytes_of(part) for flight in flights for part in flight.remaining)
         runs = depth(params, peer, rate=rate, size=size, is_alone=not state.leechers)
-        if state.needs_importer and peer.kind is not NODE:
-            size, runs, wanted = import_bytes(state, rate), params.import_flights, 0.0
+        if peer.is_presumed:
+            size, runs, wanted = params.run_bytes_initial, 1, 0.0
+        elif peer.kind is NODE:
+            window = window_bytes(state, peer, rate=rate, rate_total=rate_total, now=now)
+            wanted = max(wanted, window)
+            if not state.leechers:
+                size = max(size, min(int(window / params.window_runs), params.run_bytes_max))
+        elif state.needs_importer:
+            size, runs, wanted = import_bytes(state, peer, rate), peer.pipe.connections, 0.0
         peer.room = max(runs, params.flights_max)
         while len(flights) < runs or (outstanding < wanted and len(flights) < params.flights_max):
             run = pick(state, peer, size, now)

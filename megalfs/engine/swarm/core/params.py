@@ -51,6 +51,8 @@ class SwarmParams(Struct, frozen=True):
     """Runs outstanding at one peer, on the longest link: 400 ms of round trip at `run_s`."""
     flights_max: int = 32
     """Like `depth_max`, for short runs: 5 MB in single parts, which is 0.4 s at 100 Mbit/s."""
+    window_runs: int = 24
+    """A lone leecher's runs grow until this many fill a long link's window."""
 
     # -- haves
     have_delay_s: float = 0.005
@@ -102,14 +104,10 @@ class SwarmParams(Struct, frozen=True):
     """The origin is used too if it beats all nodes together by this factor."""
 
     # -- a growing blob
-    import_flights: int = 4
-    """Concurrent requests to the origin. They help if it limits each connection."""
     import_bytes_max: int = 8 * MIB
     """The longest range while peers wait. Runs of 1 MiB took 3.3 times as long at 50 ms to the first byte."""
     import_tail_bytes: int = 192 * MIB
     """`import_bytes_max` also applies to the end of a blob. The proof runs in order, so a late range delays it."""
-    import_run_s: float = 0.5
-    """Caps the duration of any range from an origin, so that a slow one delivers the start of the file first."""
     import_s: float = 2.0
     """A node stops relying on the importer after this time without a new piece. The transfer time of a piece at the
     importer's reported rate is added.

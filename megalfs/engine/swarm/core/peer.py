@@ -9,6 +9,7 @@ from typing import Final
 from megalfs.engine.protocol.bitfield import Bitfield, Run
 from megalfs.engine.protocol.messages import OriginState
 from megalfs.engine.protocol.meter import Meter
+from megalfs.engine.protocol.pipe import Pipe
 from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.swarm.core.effects import PeerId
 
@@ -88,8 +89,11 @@ class Peer:
         self.instance = instance
         self.down = self.link = down  # `link` may count the peer's other blobs too
         self.up = up
-        self.touched_at = touched_at
+        self.pipe = Pipe()
+        self.joined_at = self.touched_at = touched_at
         self.shows = NOTHING
+        self.is_presumed = False
+        """`shows` comes from the peer's offer, and the peer has yet to announce its state."""
         self.holds: Bitfield | None = None
         """Set while `shows` is SOME."""
 
@@ -112,10 +116,9 @@ class Peer:
         self.late_grants = 0
         """Runs that the peer may still send on expired credit."""
         self.paused_until: float | None = None
-        self.snubs = 0
+        self.snubs = self.failures = 0
         self.recalls = 0
         """Runs recalled since the peer last sent data. Recalls do not reset its time-out."""
-        self.failures = 0
         self.delay_s: float | None = None
         """The shortest time from request to first byte."""
         self.delay_mean_s = 0.0
@@ -134,10 +137,8 @@ class Peer:
         """Sending times of granted runs that only this peer has, by grant number, oldest first."""
 
         # -- accounts
-        self.strikes = 0
         self.ban_reason: str | None = None
-        self.wasted_bytes = 0
-        self.rejected = 0
+        self.strikes = self.wasted_bytes = self.rejected = 0
         self.unsigned_bytes = 0
         """Bytes reported by `progressed` since the last sign of life."""
 

@@ -18,6 +18,7 @@ from random import Random
 import numpy as np
 
 from megalfs.engine.protocol.bitfield import Bits, Run
+from megalfs.engine.protocol.pipe import RANGE_S
 from megalfs.engine.swarm.core.params import SwarmParams
 from megalfs.engine.swarm.core.peer import Peer, PeerKind
 from megalfs.engine.swarm.core.pieces import Pieces
@@ -97,10 +98,13 @@ def _trial_bytes(state: SwarmState, link_rate: float) -> float:
     return min(size, params.trial_share * state.pieces.bytes_total)
 
 
-def origin_run_bytes(state: SwarmState, rate: float, now: float) -> int:
+def origin_run_bytes(state: SwarmState, origin: Peer, rate: float, now: float) -> int:
     """The shortest run for an origin that sends `rate`. Each run costs a round trip, which may exceed `run_s`."""
     params = state.params
-    size = max(rate * params.import_run_s / params.lanes, _trial_bytes(state, _link_rate(state, now)))
+    if not state.nodes():
+        return origin.pipe.range_bytes(rate, left=state.pieces.unasked_bytes, size_max=params.run_bytes_max)
+    size = rate * RANGE_S / max(params.lanes, origin.pipe.connections // 2)
+    size = max(size, _trial_bytes(state, _link_rate(state, now)))
     return int(min(size, params.run_bytes_max, relay_bytes_max(state)))
 
 
@@ -131,17 +135,16 @@ def bytes_at(params: SwarmParams, rate: float) -> float:
     return max(rate * params.run_s, min(rate * params.short_run_s, params.short_run_bytes))
 
 
-def import_bytes(state: SwarmState, rate: float) -> int:
+def import_bytes(state: SwarmState, origin: Peer, rate: float) -> int:
     """The range length for the origin of a growing blob, which sends `rate` over all connections."""
     params = state.params
     if not state.leechers and state.pieces.bytes_total <= params.run_bytes_max:
         # Each further range would cost a round trip, and perhaps a connection.
         return state.pieces.bytes_total
-    size = rate * params.import_run_s / params.import_flights
     size_max = params.import_bytes_max
     if not state.leechers and state.pieces.unasked_bytes > params.import_tail_bytes:
         size_max = params.run_bytes_max
-    return int(max(min(size, size_max), params.run_bytes_initial))
+    return origin.pipe.range_bytes(rate, left=state.pieces.unasked_bytes, size_max=size_max)
 
 
 def relay_bytes_max(state: SwarmState) -> float:
@@ -161,9 +164,34 @@ def depth(params: SwarmParams, peer: Peer, *, rate: float, size: int, is_alone: 
     run_s = size / rate if rate > 0 else params.run_s
     queue_s = max(params.queue_s, peer.delay_s or 0.0)
     runs = 1 + int(queue_s / run_s + 0.5)
-    if is_alone:
-        runs = max(runs, 2 * params.lanes)
-    return min(runs, params.depth_max)
+    runs = min(max(runs, 2 * params.lanes) if is_alone else runs, params.depth_max)
+    if is_alone and peer.pipe.connections > params.lanes:
+        each = 2 if peer.kind is PeerKind.NODE else 1
+        runs = max(runs, min(each * peer.pipe.connections, params.flights_max))
+    return runs
+
+
+def window_bytes(state: SwarmState, peer: Peer, *, rate: float, rate_total: float, now: float) -> float:
+    """The outstanding bytes that the link to a peer needs. It is 0 without a round trip.
+
+    Beside other leechers the rate is not guessed, since all of them would request the same pieces. Beside other
+    sources, a peer gets no more than its share of the missing bytes, so that all sources end together.
+    """
+    pipe = peer.pipe
+    if state.leechers:
+        return pipe.window_bytes(rate) / 2
+    sources = len(state.peers)
+    expected = pipe.expected_rate(rate, age_s=now - peer.joined_at, sharers=sources)
+    share = rate / rate_total if rate > 0 and rate_total > 0 else 1 / sources
+    return min(pipe.window_bytes(expected), share * state.pieces.missing_bytes)
+
+
+def travelling_grants(state: SwarmState, peer: Peer, rate: float, now: float) -> int:
+    """The granted runs that the link between a seeder and one of its leechers holds. Both ends allow that many more."""
+    params = state.params
+    rate = peer.pipe.expected_rate(rate, age_s=now - peer.joined_at, sharers=state.leechers)
+    size = max(params.run_bytes_initial, min(bytes_at(params, rate), relay_bytes_max(state)))
+    return min(int(peer.pipe.window_bytes(rate) / size), params.flights_max - params.credits)
 
 
 def wanted_bytes(params: SwarmParams, peer: Peer, *, rate: float, rate_total: float, size: int) -> float:

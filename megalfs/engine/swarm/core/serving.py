@@ -14,7 +14,7 @@ from megalfs.engine.protocol.meter import Meter
 from megalfs.engine.swarm.core.effects import PeerId, Serve
 from megalfs.engine.swarm.core.grants import Grants
 from megalfs.engine.swarm.core.peer import NODE, NOTHING, Peer
-from megalfs.engine.swarm.core.picker import bytes_at, relay_bytes_max
+from megalfs.engine.swarm.core.picker import bytes_at, relay_bytes_max, travelling_grants
 from megalfs.engine.swarm.core.state import SwarmState
 from megalfs.engine.swarm.core.uploads import Uploads
 
@@ -154,7 +154,7 @@ class Serving:
     def go_on(self, now: float) -> None:
         """Fills free slots with requested runs first, then with grants."""
         while self._uploads.has_room(now):
-            chosen = self._uploads.next(per_peer=self._per_peer()) or self._grant(now)
+            chosen = self._uploads.next(per_peer=self._requests_of) or self._grant(now)
             if chosen is None:
                 break
             peer_id, run = chosen
@@ -191,6 +191,12 @@ class Serving:
         shared = -(-params.upload_slots // max(1, self._state.leechers))
         return max(1, min(shared, 2 * params.lanes))
 
+    def _requests_of(self, peer_id: PeerId) -> int:
+        """Concurrent requested runs of one peer. A far peer keeps all its lanes busy."""
+        peer = self._state.peers.get(peer_id)
+        lanes = 0 if peer is None else peer.pipe.connections_out
+        return max(self._per_peer(), lanes + 1 if lanes > self._state.params.lanes else 0)
+
     def _grant(self, now: float) -> tuple[PeerId, Run] | None:
         grants = self._grants
         if grants is None or not self.is_granting:
@@ -207,7 +213,7 @@ class Serving:
         all_stuck = all(_is_stuck(one, since) for one in active) or self._fall_behind(grants, active)
         # A late choice then gains nothing, so a run counts as done once the socket has taken it.
         receivers = self._uploads.receivers() if all_stuck else grants.travelling(since)
-        grantee = self._grantee(grants, leechers, receivers, all_stuck=all_stuck)
+        grantee = self._grantee(grants, leechers, receivers, now, all_stuck=all_stuck)
         if grantee is None:
             return None
         run = grants.take(grantee, self._grant_bytes(grantee, now, all_stuck=all_stuck), now)
@@ -231,7 +237,7 @@ class Serving:
         return grants.given_count - best > BEHIND_FACTOR * len(leechers) * unspread_max * grants.mean_count
 
     def _grantee(
-        self, grants: Grants, leechers: list[Peer], receivers: list[PeerId], *, all_stuck: bool
+        self, grants: Grants, leechers: list[Peer], receivers: list[PeerId], now: float, *, all_stuck: bool
     ) -> Peer | None:
         """The nearest leecher that has credit, is not busy, passes runs on, and was granted least.
 
@@ -240,14 +246,20 @@ class Serving:
         """
         params, per_peer = self._state.params, self._per_peer()
         newcomers = sum(receivers.count(peer.id) for peer in leechers if _is_new(peer))
-        ready = [
-            peer
-            for peer in leechers
-            if peer.credit > 0
-            and receivers.count(peer.id) < (1 if _is_new(peer) else per_peer)
-            and not (_is_new(peer) and newcomers >= params.newcomers_max)
-        ]
-        spreading = [one for one in ready if len(one.unspread) < params.unspread_max]
+        ready: list[Peer] = []
+        spreading: list[Peer] = []
+        for peer in leechers:
+            if peer.credit <= 0:
+                continue
+            far = travelling_grants(self._state, peer, peer.up.rate(now), now)
+            if far and self._uploads.active_for(peer.id) >= self._requests_of(peer.id):
+                continue
+            if receivers.count(peer.id) >= far + (1 if _is_new(peer) else per_peer):
+                continue
+            if far or not (_is_new(peer) and newcomers >= params.newcomers_max):
+                ready.append(peer)
+                if len(peer.unspread) < params.unspread_max + far:
+                    spreading.append(peer)
         if not spreading and (all_stuck or not receivers):
             spreading = ready  # better than an idle uplink
         return next(filter(grants.has_for, sorted(spreading, key=_turn)), None)

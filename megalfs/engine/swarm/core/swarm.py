@@ -32,6 +32,7 @@ from megalfs.engine.protocol.messages import (
     SwarmMessage,
 )
 from megalfs.engine.protocol.meter import Meter
+from megalfs.engine.protocol.pipe import Pipe
 from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.swarm.core.availability import Availability
 from megalfs.engine.swarm.core.effects import Ban, Completed, Effect, PeerId
@@ -104,6 +105,7 @@ class Swarm:
         is_stranger: bool = False,
         link_rate: float = 0.0,
         link: Meter | None = None,
+        pipe: Pipe | None = None,
     ) -> None:
         """Adds a peer to this swarm.
 
@@ -112,11 +114,13 @@ class Swarm:
             is_stranger: the peer is not trusted to read the origin for us.
             link_rate: the bytes per second at which other blobs have just come from this peer.
             link: counts what this peer sends of all blobs. The caller feeds it.
+            pipe: the way to this peer. The caller updates it.
         """
         assert peer_id not in self._state.peers
         meters = {"down": Meter(now), "up": Meter(now)}
         peer = Peer(peer_id, kind, tier, instance, **meters, touched_at=now, is_stranger=is_stranger)
         peer.link_rate, peer.link = link_rate, link or peer.down
+        peer.pipe = pipe or peer.pipe
         self._state.meet(peer)
         importing = self._importing
         if importing is not None and kind is PeerKind.ORIGIN:
@@ -138,6 +142,20 @@ class Swarm:
             self._serving.reveal(peer)
         # A seeder that may grant waits for the peer's announcement, since its answer depends on it.
 
+    def presume_seeder(self, peer_id: PeerId, *, now: float) -> None:
+        """Requests one run from a peer that has offered the whole blob, without waiting for its announcement."""
+        peer = self._state.peers.get(peer_id)
+        if peer is not None and peer.shows is NOTHING:
+            peer.is_presumed = True
+            self._state.show(peer, ALL)
+            self._fetching.feed(peer, now)
+
+    def widened(self, peer_id: PeerId, *, now: float) -> None:
+        """The peer's `Pipe` has changed, and may hold more requests."""
+        peer = self._state.peers.get(peer_id)
+        if peer is not None:
+            self._fetching.feed(peer, now)
+
     def disconnected(self, peer_id: PeerId, *, now: float) -> None:
         """Removes a peer. The pieces requested from it are wanted again."""
         peer = self._state.peers.get(peer_id)
@@ -156,6 +174,9 @@ class Swarm:
             return
         if peer.kind is PeerKind.ORIGIN:
             raise RemoteProtocolError(f"an origin sent {type(message).__name__}")
+        if peer.is_presumed:
+            peer.is_presumed = False
+            self._state.show(peer, NOTHING)
         self._dispatch(peer, message, now)
         self._ban_if_due(peer, now)
 

@@ -7,6 +7,7 @@ others.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.swarm.core.effects import PeerId
@@ -75,13 +76,17 @@ class Uploads:
     def has_room(self, now: float) -> bool:
         """Whether another run may be sent."""
         slow_s = self._slow_s()
-        counted = sum(upload.started_at + slow_s > now for upload in self._active)
-        return counted < self._params.upload_slots
+        counted = [upload.peer for upload in self._active if upload.started_at + slow_s > now]
+        if len(counted) < self._params.upload_slots:
+            return True
+        # A far peer needs many lanes for what a near one gets with few, so they do not use up the slots.
+        slots_max = 2 * self._params.lanes
+        return sum([min(counted.count(peer), slots_max) for peer in set(counted)]) < self._params.upload_slots
 
-    def next(self, *, per_peer: int) -> tuple[PeerId, Run] | None:
+    def next(self, *, per_peer: Callable[[PeerId], int]) -> tuple[PeerId, Run] | None:
         """Takes the next request from a peer with fewer than `per_peer` active uploads."""
         for peer, queue in self._waiting.items():
-            if self.active_for(peer) < per_peer:
+            if self.active_for(peer) < per_peer(peer):
                 run = queue.popleft()
                 del self._waiting[peer]
                 if queue:

@@ -15,7 +15,7 @@ def make(**params: int) -> Uploads:
 
 
 def start_next(uploads: Uploads, now: float, *, per_peer: int = 1) -> tuple[PeerId, Run] | None:
-    chosen = uploads.next(per_peer=per_peer)
+    chosen = uploads.next(per_peer=lambda _: per_peer)
     if chosen is not None:
         uploads.start(*chosen, now=now)
     return chosen
@@ -25,7 +25,7 @@ def test_peers_take_turns_in_the_order_they_came() -> None:
     uploads = make()
     for peer, first in ((A, 0), (A, 1), (B, 2), (C, 3)):
         assert uploads.request(peer, Run(first, 1))
-    order = [uploads.next(per_peer=1) for _ in range(5)]
+    order = [uploads.next(per_peer=lambda _: 1) for _ in range(5)]
     assert order == [(A, Run(0, 1)), (B, Run(2, 1)), (C, Run(3, 1)), (A, Run(1, 1)), None]
 
 
@@ -68,10 +68,10 @@ def test_cancel_removes_queued_runs_and_parts_of_runs() -> None:
     uploads = make()
     uploads.request(A, Run(0, 10))
     assert uploads.cancel(A, Run(4, 2)) == [Run(4, 2)]
-    assert uploads.next(per_peer=1) == (A, Run(0, 4))
+    assert uploads.next(per_peer=lambda _: 1) == (A, Run(0, 4))
     uploads.cancel(A, Run(0, 100))
     assert uploads.cancel(B, Run(0, 100)) == []
-    assert uploads.next(per_peer=1) is None
+    assert uploads.next(per_peer=lambda _: 1) is None
 
 
 def test_a_gone_peer_frees_its_slots() -> None:
@@ -80,5 +80,5 @@ def test_a_gone_peer_frees_its_slots() -> None:
     uploads.request(A, Run(1, 1))
     uploads.forget(A)
     assert uploads.has_room(0.0)
-    assert uploads.next(per_peer=1) is None
+    assert uploads.next(per_peer=lambda _: 1) is None
     assert not uploads.end(A, Run(0, 1), now=1.0, ok=True)

@@ -1,0 +1,163 @@
+"""The rule that keeps a link full: how many bytes to request ahead, and over how many connections.
+
+A link holds its rate times its round trip. Requests, connections and files at a time all follow from that product. It
+is nearly 0 in a local network, so the rule needs no threshold between near and far.
+
+A rate that was measured with too few requests or connections is too low, and would confirm itself. So the window is a
+multiple of the product, and `Trials` tests whether more connections add speed.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+KIB: Final = 1 << 10
+MIB: Final = 1 << 20
+
+FIRST_RATE: Final = 20e6
+"""The bytes per second that a source is assumed to send until TCP has left slow start."""
+FIRST_ROUND_TRIPS: Final = 16
+"""The time for that. Slow start takes ten round trips to reach 8 MiB, and a meter lags."""
+WINDOW_ROUND_TRIPS: Final = 4
+"""One is on the link. The others cover the link's queue, a retransmission, and the growth of the rate."""
+CONNECTION_BYTES: Final = 3 * MIB // 2
+"""What one connection should carry in a round trip. With Linux's default send buffer, it carries 2.5 MB at most."""
+FIRST_CONNECTIONS_MAX: Final = 8
+"""More connections that start together overflow the link's queue."""
+
+RANGE_S: Final = 0.5
+"""The duration of a range from a near origin. A slow origin then delivers the start of a file first."""
+RANGE_BYTES_MIN: Final = 256 * KIB
+
+GAIN: Final = 1.15
+"""Twice the connections must be this much faster."""
+MEASURE_S_MIN: Final = 0.2
+MEASURE_S_MAX: Final = 2.0
+SETTLE_ROUND_TRIPS: Final = 8
+"""A new connection's handshakes and slow start."""
+PAUSE_S_MAX: Final = 60.0
+REFUSED_S: Final = 10.0
+"""The shortest time without a trial after a server has refused a request."""
+
+
+class Pipe:
+    """The way to one source. All blobs from that source share it. Its owner updates it, and the scheduler reads it."""
+
+    def __init__(self, *, round_trip_s: float = 0.0, connections: int = 1) -> None:
+        self.round_trip_s = round_trip_s
+        """The shortest one so far; 0 if none was measured."""
+        self.connections = connections
+        """The connections that carry bytes to us."""
+        self.connections_out = 1
+        self.heard_at = -math.inf
+        """When bytes of any blob last arrived."""
+
+    def measured(self, round_trip_s: float) -> None:
+        """Records one round trip. Queues only lengthen it, so the shortest counts."""
+        if round_trip_s > 0:
+            self.round_trip_s = min(self.round_trip_s or round_trip_s, round_trip_s)
+
+    def window_bytes(self, rate: float) -> float:
+        """The bytes that must be requested and not yet received, to sustain a rate and let it grow."""
+        return WINDOW_ROUND_TRIPS * rate * self.round_trip_s
+
+    def expected_rate(self, rate: float, *, age_s: float, sharers: int = 1) -> float:
+        """The measured rate, or a guess while the transfer is young. `sharers` transfers share that guess."""
+        is_young = age_s < FIRST_ROUND_TRIPS * self.round_trip_s
+        return max(rate, FIRST_RATE / max(1, sharers)) if is_young else rate
+
+    def first_connections(self) -> int:
+        """The connections to start with. After a loss, each takes the longer to recover, the longer the link is."""
+        return min(round(self.window_bytes(FIRST_RATE) / MIB), FIRST_CONNECTIONS_MAX)
+
+    def connections_for(self, rate: float) -> int:
+        """The connections whose buffers hold what the link holds."""
+        return math.ceil(rate * self.round_trip_s / CONNECTION_BYTES)
+
+    def range_bytes(self, rate: float, *, left: int, size_max: int) -> int:
+        """The length of the next range from an origin that sends `rate` over all connections.
+
+        Each range idles its connection for a round trip, so it must last several. Ranges shrink with the bytes that are
+        `left` to request, so that all connections end together.
+        """
+        each = rate / self.connections
+        ahead = self.window_bytes(max(rate, FIRST_RATE)) / self.connections
+        size = min(max(each * RANGE_S, 2 * ahead), left / (2 * self.connections))
+        return int(min(max(size, ahead / 2, RANGE_BYTES_MIN), size_max))
+
+
+class Trials:
+    """Finds the number of connections to one source: it doubles them while that adds speed.
+
+    After a trial without gain it pauses, each time twice as long. Every third trial then halves the connections, since
+    noise may have faked a gain.
+    """
+
+    def __init__(self, *, fewest: int, most: int, now: float) -> None:
+        """`fewest` is the count at the start. Only refusals take the count below it."""
+        self.count = self._fewest = fewest
+        self._most = most
+        self._before: tuple[int, float] | None = None  # the count and the rate, during a trial
+        self._failures = 0  # trials in a row without gain
+        self._changed_at = self._resumes_at = self._arrived_at = now
+        self._refused_at = -math.inf
+        self._bytes = self._arrivals = self._busy = 0
+
+    def start_with(self, count: int) -> None:
+        """Raises the count at the start, once the round trip is known."""
+        if self._fewest < count <= self._most and self._refused_at == -math.inf:
+            self._fewest, self.count = count, max(count, self.count)
+
+    def arrived(self, size: int, *, busy: int, round_trip_s: float, now: float) -> None:
+        """Counts bytes that have arrived while `busy` connections had a request."""
+        settle_s = SETTLE_ROUND_TRIPS * round_trip_s
+        if now - self._arrived_at > MEASURE_S_MAX + settle_s:  # a pause says nothing about the connections
+            self._change(self.count if self._before is None else self._before[0], now)
+        self._arrived_at = now
+        took_s = now - max(self._changed_at + settle_s, self._resumes_at)
+        if took_s <= 0:
+            return
+        self._bytes += size
+        self._arrivals += 1
+        self._busy = max(self._busy, busy)
+        if took_s >= max(self._measure_s(), settle_s / 2) and self._arrivals >= 2 * self.count:
+            self._judge(self._bytes / took_s, now)
+
+    def refused(self, *, busy: int, asked_at: float, now: float) -> None:
+        """Lowers the count after a 429 or 503. Requests that were under way together count as one refusal."""
+        if asked_at >= self._refused_at:
+            self._refused_at = now
+            self._change(max(1, self.count // 2, min(3 * self.count // 4, busy - 1)), now)
+            self._pause(now)
+            self._resumes_at = max(self._resumes_at, now + REFUSED_S)
+
+    def _judge(self, rate: float, now: float) -> None:
+        count = self.count
+        if self._before is not None:
+            before, rate_before = self._before
+            if not (rate > GAIN * rate_before if count > before else GAIN * rate >= rate_before):
+                self._change(before, now)
+                self._pause(now)
+                return
+            if count > before:
+                self._failures = 0
+        goes_down = self._failures % 3 == 2 and count > self._fewest
+        other = max(count // 2, self._fewest) if goes_down else min(2 * count, self._most)
+        is_used = 2 * self._busy > count
+        self._change(other if is_used else count, now)
+        if self.count != count:
+            self._before = count, rate
+        elif is_used:
+            self._pause(now)
+
+    def _change(self, count: int, now: float) -> None:
+        self.count, self._before, self._changed_at = count, None, now
+        self._bytes = self._arrivals = self._busy = 0
+
+    def _pause(self, now: float) -> None:
+        self._failures += 1
+        self._resumes_at = now + min(MEASURE_S_MIN * 4.0 ** min(self._failures - 1, 8), PAUSE_S_MAX)
+
+    def _measure_s(self) -> float:
+        return min(MEASURE_S_MIN * 2.0 ** min(self._failures, 8), MEASURE_S_MAX)
