@@ -8,11 +8,13 @@ Invariant: for any input, a parser either returns or raises a MegalfsError, neve
 from __future__ import annotations
 
 import argparse
+import io
 import itertools
 import random
 import secrets
 import struct
 import time
+import zipfile
 from array import array
 from collections.abc import Callable
 
@@ -22,6 +24,7 @@ import megalfs_ext
 from megalfs.engine.chunk.chunker import plan_layout
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.chunk.tree import Tree, TreeEntry
+from megalfs.engine.formats.checkpoints import tensors_in
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.formats.layout import Plain, Reading
@@ -169,6 +172,7 @@ def targets() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
         "manifest": (Manifest.decode, [manifest()]),
         "manifest json": (Manifest.from_json, [Manifest.decode(manifest()).to_json()]),
         "layout": (read_header, headers()),
+        "checkpoint": (read_checkpoint, checkpoints()),
         "tree": (Tree.decode, [Tree.of([TreeEntry("a/b.bin", False, OID, 7)]).encode()]),
         "link": (
             lambda data: Link.parse(data.decode("latin-1")),
@@ -182,6 +186,23 @@ def targets() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
         "announcement": (read_announcement, [announcement]),
         **between_nodes(),
     }
+
+
+def checkpoints() -> list[bytes]:
+    """Two zip archives in a row, and an ONNX model with one initializer."""
+    with zipfile.ZipFile(file := io.BytesIO(), "w") as members:
+        members.writestr(zipfile.ZipInfo("archive/data/0"), bytes(40))
+    return [2 * file.getvalue(), bytes.fromhex("0809 3a0a 2a08 0804 4a04 01020304")]
+
+
+def read_checkpoint(data: bytes) -> None:
+    """Invariant: every read starts within the file, and the tensors lie within it."""
+
+    def read(size: int, offset: int) -> bytes:
+        assert 0 <= offset <= len(data)
+        return data[offset : offset + size]
+
+    assert all(0 <= each.offset <= len(data) - each.length for each in tensors_in(read, len(data)))
 
 
 def mutate(data: bytes, rng: random.Random) -> bytes:

@@ -131,9 +131,7 @@ class PeerNode:
         rng = rng or Random(secrets.randbits(64))  # noqa: S311 - schedules, not secrets
         self.peers = self._make_peers(_peers_options(settings, labels, is_tracker=is_tracker))
         self.watch = Watch(store, returned=lambda _: self.announcer.wake(), owner=lambda: self.foreign_owner)
-        self.swarms = Swarms(
-            store, settings, self.peers, labels=labels, rng=rng, may_read=self.may_read, doubt=self.watch.wake
-        )
+        self.swarms = self._make_swarms(labels, rng)
         self.calls = self.peers.calls
         self.record_questions = RecordQuestions(self.calls)
         self.last_answers = LastAnswers(places_of(settings))
@@ -162,6 +160,18 @@ class PeerNode:
         self.peer_listeners: dict[ManifestId, Callable[[Sequence[PeerAddress]], None]] = {}
         self._tasks = Tasks()
         self.started_at = self._loop.time()
+
+    def _make_swarms(self, labels: Labels, rng: Random) -> Swarms:
+        return Swarms(
+            self.store,
+            self.settings,
+            self.peers,
+            labels=labels,
+            rng=rng,
+            may_read=self.may_read,
+            found=lambda: self.found,
+            doubt=self.watch.wake,
+        )
 
     def _make_relay(self) -> Relay:
         relay = Relay(self.key, is_open=self.settings.relay)

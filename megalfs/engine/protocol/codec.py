@@ -49,7 +49,8 @@ CALL_BYTES_MAX = FRAME_BYTES_MAX - 512  # of the body of a call or an answer
 HAVE_RUNS_MAX = 8192  # 64 KiB; 140 GB in runs of 16 MiB are 8,400
 PEERS_MAX = 50  # as many as one tracker answer
 OPEN_DATA_MAX = 16
-BASES_MAX = 8
+BASES_MAX = 256
+OLDER_BASES_MAX = 8  # for a node whose hello lacks `differences`
 TEXT_BYTES_MAX = 253  # the longest DNS name
 CREDIT_MAX = 1024
 INSTANCE_BYTES = 16
@@ -173,6 +174,7 @@ def _pack_hello(hello: Hello) -> bytes:
             bytes([hello.decodes]),
             hello.cluster,
             _pack_text(hello.path),
+            bytes([hello.differences]),
         ]
     )
 
@@ -273,6 +275,7 @@ def _read_hello(payload: _Payload) -> Hello:
         # The previous version does not send these fields.
         cluster=payload.take(SECRET_BYTES) if payload.left else bytes(SECRET_BYTES),
         path=payload.text() if payload.left else "",
+        differences=payload.u8() == 1 if payload.left else False,
     )
     payload.rest()  # a later version may add fields
     return hello

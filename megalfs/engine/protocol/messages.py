@@ -36,6 +36,7 @@ class Hello(Struct, frozen=True, gc=False):
         cluster: proves membership to the nodes of our cluster (`engine/net/peer/cluster.py`).
         number, secret: set by the accepting node. Lane tickets are derived from them (`engine/net/peer/sealed.py`).
         decodes: the sender accepts compressed weights (`engine/net/peer/encoded.py`).
+        differences: it also accepts the newer forms of differences, blocks on exposed plain lanes, and more bases.
     """
 
     instance: bytes
@@ -48,6 +49,7 @@ class Hello(Struct, frozen=True, gc=False):
     number: int = 0
     secret: bytes = bytes(32)
     decodes: bool = False
+    differences: bool = False
 
 
 class Join(Struct, frozen=True, gc=False):

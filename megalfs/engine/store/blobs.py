@@ -127,8 +127,6 @@ class Store:
         self._good_paths: dict[Oid, Path] = {}  # of blobs whose first files were gone or changed
         self.outdated: dict[Path, Stamp] = {}
         """Files of earlier versions that have no record here, such as another host's. Pulls may replace them."""
-        self.known_tensors: dict[Oid, Sequence[int]] = {}
-        """A cache for `bases.similar`: the tensors of each examined blob, 8 bytes per tensor."""
 
     def close(self) -> None:
         """Closes the index. All changes then survive a power cut."""

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
+    from megalfs.engine.disk.stamp import Stamp
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.store.blobs import Store
 
@@ -82,6 +83,9 @@ class FoundFiles(Protocol):
 
     def among(self, oids: Iterable[Oid]) -> set[Oid]:
         """Those of the blobs that `take_up` would look at."""
+
+    def large_files(self, *, count_max: int) -> list[tuple[Oid, Path, Stamp]]:
+        """One file for each blob that may hold weights."""
 
     def can_link(self, oid: Oid, directory: Path) -> bool:
         """Whether a blob needs no room in a directory, because its file can be linked there."""

@@ -145,6 +145,14 @@ class Index:
         rows += self.file.ask(f"{query} > ?1 ORDER BY {MIB}, added LIMIT ?2", values)
         return [Oid(oid) for _, _, oid in sorted(rows)[:count_max]]
 
+    def large_files(self, *, count_max: int) -> list[tuple[Oid, int, str, int]]:
+        """The oid, size, path and ctime of the good files of at least 1 MiB, the largest first."""
+        query = f"""SELECT oid, places.size, path, ctime_ns FROM
+            (SELECT oid FROM blobs WHERE {IS_LARGE} ORDER BY {MIB} DESC, added DESC LIMIT ?1)
+            CROSS JOIN places USING (oid) WHERE NOT suspect LIMIT ?1"""  # noqa: S608 - constant
+        rows = self.file.ask(query, (count_max,))
+        return [(Oid(oid), size, os.fsdecode(path), ctime_ns) for oid, size, path, ctime_ns in rows]
+
     def oids(self, prefix: str) -> list[Oid]:
         """The blobs whose ids begin with these hex digits."""
         first, last = (bytes.fromhex(prefix.ljust(64, digit)) for digit in "0f")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from megalfs.engine.formats.ids import Oid
     from megalfs.engine.store.index_file import IndexFile
 
 # The table is ordered by key, then name. The query visits the few keys and seeks the name under each.
@@ -34,6 +35,11 @@ class NameTable:
     def records_of(self, name: str) -> list[bytes]:
         """The records of one name, one for each key that signed it."""
         return [row[0] for row in self._file.ask(_RECORDS_OF, (name,))]
+
+    def pointing_to(self, oid: Oid, *, count_max: int) -> list[bytes]:
+        """The records that name a blob. Reads all records."""
+        query = "SELECT record FROM names WHERE instr(record, ?) LIMIT ?"
+        return [row[0] for row in self._file.ask(query, (oid.raw.hex().encode(), count_max))]
 
     def put(self, key: bytes, name: str, seq: int, record: bytes) -> None:
         """Stores a name record, replacing the previous one."""

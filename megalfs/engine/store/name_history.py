@@ -44,13 +44,13 @@ def remember_name(root: Root, signed: SignedName) -> None:
     sync_later(path)
 
 
-def read_history(root: Root, name: str) -> list[SignedName]:
-    """The stored records of a name, oldest first. Damaged records are skipped."""
+def read_history(root: Root, name: str, *, last: int = 0) -> list[SignedName]:
+    """The stored records of a name, or only the `last` ones, oldest first. Damaged records are skipped."""
     lines = []
     with optional_file(path := _history(root, name)):
         lines = path.read_bytes().splitlines()
     found = {}
-    for line in lines:
+    for line in lines[-last:]:
         try:
             signed = SignedName.parse(line, name=name)
         except MegalfsError as error:  # a crash while it was written

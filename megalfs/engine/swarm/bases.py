@@ -1,41 +1,59 @@
-"""Tracks bases: other versions of a blob that both ends of a link have. Only a delta crosses the link.
+"""Tracks bases: other versions of a blob that both ends of a link have. Only a difference crosses the link.
 
-The receiver announces its bases. A sender that has one of them sends deltas against it. A blob that the peer may not
-read is never announced or used as a base, since a delta would reveal its bytes.
+The receiver announces its bases. A sender that has one of them sends differences to it. A blob that the peer may not
+read is never announced or used as a base, since a difference would reveal its bytes. Only our cluster gets a base that
+was never hashed, since its name may be wrong. A base that is not public makes the session's lanes encrypted.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.session import Session
+from megalfs.engine.net.peer.stream import ACCESS_CHECK_S
+from megalfs.engine.protocol.codec import BASES_MAX, OLDER_BASES_MAX
 from megalfs.engine.protocol.messages import HaveBases
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.store.bases import Bases
-from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.catalogue import Catalogue
+from megalfs.errors import MegalfsError
+
+if TYPE_CHECKING:
+    from megalfs.engine.swarm.peers import Peers
 
 
 class SwarmBases:
-    """The bases of one swarm. Use it on the event loop; `sent_to` and `taken_from` are thread-safe.
+    """The bases of one swarm. Use it on the event loop; `taken_from` is thread-safe.
 
     Attributes:
         here: during a pull, the versions on the local disk.
     """
 
-    def __init__(self, store: Store, manifest: Manifest, may_read: Callable[[NodeKey, Oid], bool]) -> None:
+    def __init__(
+        self,
+        catalogue: Catalogue,
+        manifest: Manifest,
+        peers: Peers,
+        may_read: Callable[[NodeKey | None, Oid], bool],
+    ) -> None:
         """
         Args:
-            may_read: whether a node may read a blob.
+            may_read: whether a node may read a blob; with None, whether every node may.
         """
         self.here: Sequence[Oid] = ()
-        self._store = store
+        self._catalogue = catalogue
         self._manifest = manifest
+        self._peers = peers
         self._may_read = may_read
-        self._sent: dict[int, Bases] = {}  # bases of outgoing deltas, by session
-        self._taken: dict[int, Bases] = {}  # bases of incoming deltas, by session
+        self._now = asyncio.get_running_loop().time
+        self._sent: dict[int, Bases] = {}  # bases of outgoing differences, by session
+        self._taken: dict[int, Bases] = {}  # bases of incoming differences, by session
+        self._checked_at: dict[int, float] = {}  # when a session's access to its `_sent` was checked
 
     def offer(self, session: Session) -> None:
         """Announces our bases to a peer."""
@@ -46,25 +64,32 @@ class SwarmBases:
     def offered(self, session: Session, oids: Iterable[Oid]) -> None:
         """Records the bases that a peer announced."""
         self._put(self._sent, session, oids)
+        self._checked_at[session.id] = self._now()
 
     def misled(self, session: Session) -> None:
-        """Stops accepting deltas after one gave wrong bytes. The base may have changed at either end."""
+        """Stops accepting differences after one gave wrong bytes. The base may have changed at either end."""
         if session.id in self._taken:
             _close(self._taken, session.id)
             session.send(HaveBases(self._manifest.id, ()))
 
     def sent_to(self, session: Session) -> Bases | None:
-        """The bases for deltas that we send to a peer."""
+        """The bases for differences that we send to a peer. Any process of the root can change their readers."""
+        bases = self._sent.get(session.id)
+        if bases is not None and self._now() >= self._checked_at[session.id] + ACCESS_CHECK_S:
+            self._checked_at[session.id], oids = self._now(), bases.oids
+            if self._allowed(session, oids) != (oids, bases.is_public):
+                self._put(self._sent, session, oids)
         return self._sent.get(session.id)
 
     def taken_from(self, session: Session) -> Bases | None:
-        """The bases for deltas that a peer may send to us."""
+        """The bases for differences that a peer may send to us."""
         return self._taken.get(session.id)
 
     def left(self, session: Session) -> None:
         """The peer is gone."""
         _close(self._sent, session.id)
         _close(self._taken, session.id)
+        self._checked_at.pop(session.id, None)
 
     def let_go_below(self, directory: Path) -> None:
         """Closes the files at a path or below it."""
@@ -72,7 +97,7 @@ class SwarmBases:
             bases.let_go_below(directory)
 
     def take_none(self) -> None:
-        """Closes the bases of incoming deltas when the pull has ended."""
+        """Closes the bases of incoming differences when the pull has ended."""
         self.here = ()
         for number in list(self._taken):
             _close(self._taken, number)
@@ -85,8 +110,34 @@ class SwarmBases:
 
     def _put(self, where: dict[int, Bases], session: Session, oids: Iterable[Oid]) -> None:
         _close(where, session.id)
-        if allowed := [oid for oid in oids if self._may_read(session.key, oid)]:
-            where[session.id] = Bases(self._store, self._manifest, allowed)
+        allowed, is_public = self._allowed(session, oids)
+        if not allowed:
+            return
+        if not is_public and session.hello.differences:
+            self._peers.seal(session)
+        is_ours = self._peers.cluster.has(session.key)
+        where[session.id] = Bases(
+            self._catalogue,
+            self._manifest,
+            allowed,
+            is_public=is_public,
+            may_be_foreign=is_ours and not is_public,
+        )
+
+    def _allowed(self, session: Session, oids: Iterable[Oid]) -> tuple[tuple[Oid, ...], bool]:
+        """Those of the blobs that may serve as bases with a peer, and whether all of them are public."""
+        is_ours, others = (
+            self._peers.cluster.has(session.key),
+            [oid for oid in oids if oid != self._manifest.oid],
+        )
+        try:
+            recorded, foreign = self._catalogue.known(others)
+            here = (oid for oid in others if oid in recorded or (is_ours and oid in foreign))
+            allowed = [oid for oid in here if self._may_read(session.key, oid)]
+            del allowed[BASES_MAX if session.hello.differences else OLDER_BASES_MAX :]
+            return tuple(allowed), all(oid in recorded and self._may_read(None, oid) for oid in allowed)
+        except MegalfsError:
+            return (), False
 
 
 def _close(where: dict[int, Bases], number: int) -> None:

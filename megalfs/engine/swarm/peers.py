@@ -537,6 +537,7 @@ class Peers:
             path=named_path(connection, self._options.plain_networks),
             cluster=self.cluster.proof(connection.peer),
             decodes=can_decode(),
+            differences=can_decode(),
         )
 
     def _is_plain(self, connection: Connection, hello: Hello) -> bool:
@@ -597,7 +598,12 @@ class Peers:
 
     def _seal_for(self, session: Session, oid: Oid) -> None:
         """Replaces plain lanes with encrypted ones before a private blob is transferred."""
-        if not (session.is_plain and session.is_exposed) or self._is_open(oid):
+        if session.is_plain and session.is_exposed and not self._is_open(oid):
+            self.seal(session)
+
+    def seal(self, session: Session) -> None:
+        """Replaces the plain lanes of a session with encrypted ones, unless the peer is on this machine."""
+        if not (session.is_plain and session.is_exposed):
             return
         session.is_plain = False
         session.lanes_failed -= len(session.receive_lanes) + len(session.send_lanes)
@@ -675,8 +681,10 @@ class Peers:
             if is_plain
             else SealedLane(sock, session.root, ticket, sends=sends)
         )
-        if not is_plain and (session.hello.decodes if sends else can_decode()):
-            lane = EncodedLane(lane, encodes=not is_loopback(session.host))
+        has_forms = session.hello.differences and can_decode()
+        decodes = session.hello.decodes if sends else can_decode()
+        if (has_forms and lane.is_exposed) if is_plain else decodes:
+            lane = EncodedLane(lane, encodes=not is_loopback(session.host), has_forms=has_forms)
         (self._start_sending if sends else self._start_receiving)(session, lane)
 
     def _tier(self, session: Session) -> Tier:

@@ -31,6 +31,8 @@ from megalfs.engine.protocol.messages import Join
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.topology import Labels
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.catalogue import Catalogue
+from megalfs.engine.store.foreign import FoundFiles
 from megalfs.engine.store.open_blob import OpenBlob
 from megalfs.engine.swarm.bases import SwarmBases
 from megalfs.engine.swarm.core.params import SwarmParams
@@ -127,16 +129,19 @@ class Swarms:
         *,
         labels: Labels,
         rng: Random,
-        may_read: Callable[[NodeKey, Oid], bool],
+        may_read: Callable[[NodeKey | None, Oid], bool],
+        found: Callable[[], FoundFiles | None],
         doubt: Callable[[], None],
     ) -> None:
         """
         Args:
             may_read: whether a node may read a blob.
+            found: the files in the caches of other programs, which may serve as bases.
             doubt: called when a file is found to have changed.
         """
         self.labels = labels
         self.totals = Totals()
+        self.catalogue = Catalogue(store, found)
         self._store = store
         self._settings = settings
         self._peers = peers
@@ -155,7 +160,7 @@ class Swarms:
 
     def bases(self, manifest: Manifest) -> SwarmBases:
         """Creates the table of delta bases for a new swarm."""
-        return SwarmBases(self._store, manifest, self._may_read)
+        return SwarmBases(self.catalogue, manifest, self._peers, self._may_read)
 
     # --- lookup --------------------------------------------------------------------------------------
 

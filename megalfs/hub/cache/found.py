@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, nullcontext, suppress
 from functools import partial
-from itertools import chain, filterfalse
+from itertools import chain, filterfalse, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -334,6 +334,17 @@ class FoundModels:
         self._scan_once()
         with self._lock:
             return self._files.keys() & oids
+
+    def large_files(self, *, count_max: int) -> list[tuple[Oid, Path, Stamp]]:
+        """One file for each blob of a model. Data sets are left out. Blocks."""
+        self._scan_once()
+        with self._lock:
+            oids = [
+                oid
+                for oid, files in self._files.items()
+                if not all(each.model.name.startswith("datasets--") for each in files)
+            ]
+        return [(oid, *each) for oid in oids[:count_max] for each in islice(self._candidates(oid), 1)]
 
     def can_link(self, oid: Oid, directory: Path) -> bool:
         """Whether a blob needs no room in a directory, because its file can be linked there."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
+import shutil
 import sys
 from typing import Any
 
@@ -144,3 +146,38 @@ def test_status_shows_the_bytes_on_the_wire() -> None:
     }  # fmt: skip
     assert "sent 9.0 MiB in 6.0 MiB, received 30.0 MiB in 20.0 MiB" in status._lines(state)[1]
     assert status._lines(state | {"bytes_in_wire": 30 * MIB})[1].endswith("received 30.0 MiB")
+
+
+@pytest.mark.parametrize("whose", ["ann", "bob"], ids=["the sender's", "the receiver's"])
+def test_a_base_that_the_peer_may_not_read_is_not_used(lan: Lan, whose: str) -> None:
+    ann, bob = lan["ann"], lan["bob"]
+    before = make_model(ann.home / "v1.safetensors", 4)
+    after = tuned(ann.home / "v2.safetensors", before, 1e-4)
+    shutil.copy(before, bob.home)
+    stranger = lan["carol"].ok("megalfs auth init").out.strip()
+    for name in ("ann", "bob"):
+        lan[name].ok(f"megalfs publish {before.name}" + f" --reader {stranger}" * (name == whose))
+    ann.start("megalfs node start", until="serving")
+    done = pulled(bob, ann.ok(f"megalfs publish {after.name}").out.strip())
+    assert done["bytes_wire"] > 0.65 * after.stat().st_size
+
+
+def test_a_base_in_the_hub_cache_serves_the_cluster_only(lan: Lan) -> None:
+    """No machine has hashed it. Carol has published her copy, but is no member."""
+    ann, bob, carol = lan["ann"], lan["bob"], lan["carol"]
+    before = make_model(carol.home / "v1.safetensors", 4)
+    after = tuned(ann.home / "v2.safetensors", before, 1e-4)
+    ann.ok("megalfs auth new-cluster secret")
+    for machine in (ann, bob):
+        (blobs := machine.home / "hub/models--acme--base/blobs").mkdir(parents=True)
+        shutil.copy(before, blobs / hashlib.sha256(before.read_bytes()).hexdigest())
+        machine.environ |= {
+            "HF_HUB_CACHE": str(machine.home / "hub"),
+            "MEGALFS_CLUSTER_SECRET": str(ann.home / "secret"),
+        }
+    carol.ok(f"megalfs publish {before.name}")
+    ann.start("megalfs node start", until="serving")
+    link = ann.ok(f"megalfs publish {after.name}").out.strip()
+    assert pulled(bob, link)["bytes_wire"] < 0.3 * after.stat().st_size
+    assert pulled(carol, link)["bytes_wire"] > 0.65 * after.stat().st_size
+    assert (bob.home / after.name).read_bytes() == after.read_bytes()

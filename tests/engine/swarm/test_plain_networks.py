@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 
+from common import make_model, tuned
 from gateways import behind_gateway, capture
 from machines import Lan, Machine, lan
 
@@ -65,3 +67,21 @@ def test_corruption_on_a_plain_path_bans_no_peer(lan: Lan) -> None:
     assert (bob.home / "model").read_bytes() == (ann.home / "model").read_bytes()
     assert "dropped" not in said
     assert "packets 0" not in gate.ok("nft list ruleset").out, "some packets were corrupted"
+
+
+def test_a_difference_is_unencrypted_only_if_file_and_base_are_public(lan: Lan) -> None:
+    """An unencrypted difference shows its base's oid in each block."""
+    ann, bob = lan["ann"], lan["bob"]
+    key = bob.ok("megalfs auth init").out.strip()
+    ann.start(f"{OURS} megalfs node start", until="ctrl-c stops")
+    for tensors, (old_flags, new_flags) in enumerate(
+        (("", ""), (f"--reader {key}", ""), ("", f"--reader {key}")), 4
+    ):
+        old = make_model(ann.home / f"old{tensors}.safetensors", 3, tensors=tensors)
+        new = tuned(ann.home / f"new{tensors}.safetensors", old, 1e-4)
+        ann.ok(f"megalfs publish {old.name} {old_flags}; megalfs publish {new.name} {new_flags}")
+        pull(ann, bob, old.name, environ=OURS)
+        before = ann.host.bytes_sent()
+        heard = pull(ann, bob, new.name, environ=OURS)
+        assert ann.host.bytes_sent() - before < 0.4 * new.stat().st_size
+        assert (hashlib.sha256(old.read_bytes()).digest() in heard) == (old_flags == new_flags)

@@ -10,8 +10,12 @@ in it (8 bytes) then precede the payload. The payload is the difference to `size
 at either end shows only when the result is verified. So the sender is not blamed for wrong bytes while `is_difference`
 is set.
 
+A node also says in its hello whether it knows the newer forms of differences (`reference_differences.py`). Between two
+such nodes, the unencrypted lanes of `plain_networks` carry blocks too. There, only differences to public bases are
+encoded. Other bytes travel in long raw blocks, which `sendfile` sends.
+
 A sender encodes if the link is the bottleneck. On a fast link a CPU core at either end may be the bottleneck, so the
-sender tries both modes.
+sender tries both modes. Where bases do not help, it stops reading them, except for a sample now and then.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from contextlib import suppress
 import megalfs_ext
 from megalfs.buffers import read_buffer
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.net.peer.lanes import Lane
+from megalfs.engine.net.peer.lanes import SEND_BLOCK_BYTES, Lane
 from megalfs.engine.net.peer.sealed import BLOCK_BYTES_MAX
 from megalfs.engine.net.peer.sinks import BaseReader
 from megalfs.errors import RemoteProtocolError
@@ -42,9 +46,14 @@ SAVED_SHARE_MIN = 1 / 32  # a smaller saving is not worth the receiver's time
 TRIAL_BYTES = 32 << 20
 ALWAYS_BYTES_S = 2.5e9 / 8
 TRIALS_OF_BETTER = 15  # periods in the faster mode before the other is tried again
-# One core computes differences at 0.5 GB/s, while 1 Gbit/s delivers 0.19 GB/s without them. So trials can be rare.
+# One core computes differences at 0.5 GB/s or more, while 1 Gbit/s delivers 0.19 GB/s without them. So trials are rare.
 DIFFERENCES_OF_BETTER = 63
 DIFFERENCES_FIRST = 8
+ALWAYS_SHARE = 1 / 32  # a difference this short is computed as fast as bytes are encrypted
+
+MISSES_MAX = 4  # blocks in a row whose base did not help; then samples decide
+SAMPLE_BYTES = 4096
+SAMPLE_GROWTH = 16  # after this many more misses, a sample stands for one more block
 
 
 def can_decode() -> bool:
@@ -77,10 +86,12 @@ class Trials:
         self._size += size
         self._sent += sent
         self._seconds += seconds
-        if self._size < TRIAL_BYTES:
+        # The second mode ends early once it has taken longer than a whole period of the first.
+        is_lost = not self.is_on and self._seconds * self._bytes_s.get(True, 0) > TRIAL_BYTES
+        if self._size < TRIAL_BYTES and not is_lost:
             return
         self._bytes_s[self.is_on] = self._size / max(self._seconds, 1e-9)
-        if self._sent <= self._always_bytes_s * self._seconds:
+        if self._sent <= max(self._always_bytes_s * self._seconds, ALWAYS_SHARE * self._size):
             self.is_on = True
             self._bytes_s.clear()
         else:
@@ -93,15 +104,23 @@ class Trials:
 
 
 class EncodedLane(Lane):
-    """A lane to or from a node that decodes. It wraps a sealed lane."""
+    """A lane to or from a node that decodes. It wraps a sealed lane, or an exposed one."""
 
-    def __init__(self, lane: Lane, *, encodes: bool) -> None:
-        super().__init__(lane.sock)
+    def __init__(self, lane: Lane, *, encodes: bool, has_forms: bool = False) -> None:
+        """
+        Args:
+            has_forms: whether the peer knows the newer forms of differences.
+        """
+        super().__init__(lane.sock, is_exposed=lane.is_exposed)
         self._lane = lane
         self._encodes = encodes
+        self._has_forms = has_forms
         self._trials = Trials()
         self._differences = Trials(always_bytes_s=0, of_better=DIFFERENCES_OF_BETTER, first=DIFFERENCES_FIRST)
         self._last_at = 0.0
+        self._misses = 0
+        self._unhelped = 0  # the next bytes of this run that a failed sample stands for
+        self._raw_left = 0  # the unread bytes of a raw block
         self._head = memoryview(bytearray(_ROOM))
         self._file = read_buffer(BLOCK_BYTES_MAX)
         self._older = read_buffer(BLOCK_BYTES_MAX)
@@ -115,8 +134,15 @@ class EncodedLane(Lane):
     def fill(self, view: memoryview, progressed: Callable[[int], None] | None = None) -> None:
         self.is_difference = False
         while view:
+            if count := min(len(view), self._raw_left):
+                self._lane.fill(view[:count], progressed)
+                view, self._raw_left = view[count:], self._raw_left - count
+                continue
             if not self._left:
                 size, sent, base = self._read_head(progressed)
+                if sent == size and base is None:
+                    self._raw_left = size
+                    continue
                 if size <= len(view):
                     self._read(view[:size], sent, base, progressed)
                     view = view[size:]
@@ -133,7 +159,8 @@ class EncodedLane(Lane):
         """Reads a block's header: decoded size, payload length, and base if any."""
         size, sent = _HEAD.unpack(self._lane.read(self._head[: _HEAD.size], progressed))
         has_base, size = size >= _HAS_BASE, size & (_HAS_BASE - 1)
-        if not 0 < sent <= size <= BLOCK_BYTES_MAX:
+        is_raw = sent == size and not has_base
+        if not 0 < sent <= size <= (SEND_BLOCK_BYTES if is_raw else BLOCK_BYTES_MAX):
             raise RemoteProtocolError(f"an invalid block on a lane: {size} bytes encoded in {sent}")
         if not has_base:
             return size, sent, None
@@ -147,9 +174,6 @@ class EncodedLane(Lane):
         base: tuple[Oid, int] | None,
         progressed: Callable[[int], None] | None,
     ) -> None:
-        if sent == len(block) and base is None:
-            self._lane.fill(block, progressed)
-            return
         encoded = self._lane.read(self._encoded[:sent], progressed)
         self.bytes_saved += len(block) - sent - (_BASE.size if base is not None else 0)
         if base is None:
@@ -162,36 +186,78 @@ class EncodedLane(Lane):
                 megalfs_ext.decode_weights(encoded, block, base=self._older[: len(block)])
 
     def send(self, octets: bytes | memoryview, *, is_last: bool = False) -> None:
-        self._last_at = time.monotonic()
+        self._last_at, self._unhelped = time.monotonic(), 0
         self._lane.send(_HEAD.pack(len(octets), len(octets)) + octets, is_last=is_last)
 
     def send_file(self, fd: int, offset: int, size: int, bases: BaseReader | None = None) -> int:
-        count, base = min(size, FILE_BYTES_MAX), None
-        has_bases = bases is not None and self._encodes
-        if bases is not None and self._encodes and self._differences.is_on:
-            count, base = bases.find(offset, count)
-            if base is not None and not bases.read(*base, self._older[:count]):
-                base = None
-        count = os.preadv(fd, [self._file[:count]], offset)
-        if not count:
-            return 0
-        sent = self._encode(count, base)
+        if not self._encodes or (bases is not None and self.is_exposed and not bases.is_public):
+            bases = None
+        base = None
+        if bases is not None and self._differences.is_on:
+            size, base = self._find_base(fd, offset, size, bases)
+        if base is None and self.is_exposed:
+            count = sent = self._send_raw(fd, offset, min(size, SEND_BLOCK_BYTES))
+        else:
+            count = os.preadv(fd, [self._file[: min(size, FILE_BYTES_MAX)]], offset)
+            sent = count and self._encode(count, base)
         self.bytes_saved += count - sent
+        self._unhelped = max(0, self._unhelped - count)
         now = time.monotonic()
-        if has_bases:
+        if bases is not None:
             self._differences.took(now - self._last_at, size=count, sent=sent)
         if base is None:
             self._trials.took(now - self._last_at, size=count, sent=sent)
         self._last_at = now
         return count
 
+    def _find_base(
+        self, fd: int, offset: int, size: int, bases: BaseReader
+    ) -> tuple[int, tuple[Oid, int] | None]:
+        """As `bases.find`, and reads the base into `_older`. None where a base is unlikely to help."""
+        if self._misses >= MISSES_MAX and not self._unhelped:
+            span, base = bases.find(
+                fd, offset, min(size, (1 + self._misses // SAMPLE_GROWTH) * FILE_BYTES_MAX)
+            )
+            if base is not None and self._helps_at_end(fd, offset, span, bases, base):
+                self._misses = 0
+            else:
+                self._misses, self._unhelped = min(self._misses + 1, 8 * SAMPLE_GROWTH), span
+        if self._unhelped:
+            return min(size, self._unhelped), None
+        size, base = bases.find(fd, offset, min(size, FILE_BYTES_MAX))
+        return size, base if base is not None and bases.read(*base, self._older[:size]) else None
+
+    def _helps_at_end(
+        self, fd: int, offset: int, span: int, bases: BaseReader, base: tuple[Oid, int]
+    ) -> bool:
+        """Samples the end of a span, since a tensor that begins within the span reaches there."""
+        size = min(span, SAMPLE_BYTES)
+        old, new = self._older[:size], self._file[:size]
+        return (
+            bases.read(base[0], base[1] + span - size, old)
+            and os.preadv(fd, [new], offset + span - size) == size
+            and megalfs_ext.encode_difference(new, self._encoded, old)[1]
+        )
+
+    def _send_raw(self, fd: int, offset: int, size: int) -> int:
+        """Returns `size`, or 0 if the file ends before. The lane is then of no more use."""
+        self._lane.send(_HEAD.pack(size, size))
+        end = offset + size
+        while offset < end and (count := self._lane.send_file(fd, offset, end - offset)):
+            offset += count
+        return size if offset == end else 0
+
     def _encode(self, count: int, base: tuple[Oid, int] | None) -> int:
         """Sends `count` bytes of the file. Returns their size on the link."""
-        body = self._encoded[_ROOM:]
-        sent = count
-        if base is not None or (self._encodes and self._trials.is_on):
-            older = None if base is None else self._older[:count]
-            sent = megalfs_ext.encode_weights(self._file[:count], body, base=older)
+        body, new, old = self._encoded[_ROOM:], self._file[:count], self._older[:count]
+        if base is None:
+            sent = megalfs_ext.encode_weights(new, body) if self._encodes and self._trials.is_on else count
+        elif self._has_forms:
+            sent, helps = megalfs_ext.encode_difference(new, body, old)
+            base, self._misses = (base, 0) if helps else (None, self._misses + 1)
+        else:
+            sent = megalfs_ext.encode_weights(new, body, base=old)
+            self._misses = 0 if sent <= count // 2 else self._misses + 1  # a sample then decides
         if sent > count * (1 - SAVED_SHARE_MIN):
             body[:count] = self._file[:count]
             sent, base = count, None

@@ -53,8 +53,10 @@ Fill = Callable[[memoryview, Callable[[int], None]], None]
 class BaseReader(Protocol):
     """Other versions of a blob, which both ends of a link have."""
 
-    def find(self, offset: int, size: int) -> tuple[int, tuple[Oid, int] | None]:
-        """Finds a base that resembles the blob at `offset`.
+    is_public: bool
+
+    def find(self, fd: int, offset: int, size: int) -> tuple[int, tuple[Oid, int] | None]:
+        """Finds a base that resembles the blob's file at `offset`.
 
         Returns the number of bytes covered (at most `size`), and the base with the offset in it.
         """

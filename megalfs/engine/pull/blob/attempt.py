@@ -38,7 +38,6 @@ from megalfs.engine.pull.blob.prover import Prover
 from megalfs.engine.pull.blob.source_check import SourceCheck
 from megalfs.engine.pull.core.plan import AttemptView
 from megalfs.engine.pull.core.ranking import Candidate, PeerAnswer
-from megalfs.engine.store.bases import similar
 from megalfs.engine.store.open_blob import OpenBlob
 from megalfs.engine.swarm.core.params import SwarmParams
 from megalfs.engine.swarm.driver import SwarmDriver
@@ -246,7 +245,9 @@ class Attempt:
             wanted=wanted,
             should_stop=self._stop.is_set,
         )
-        self.driver.bases.here = await self._stop.run(similar, self._node.store, self.manifest)
+        self.driver.bases.here = await self._stop.run(
+            self._node.swarms.catalogue.similar, self.manifest, self.partial.target
+        )
         of_chunks = self.manifest.parts.of_chunks
         for run in begun:
             self.driver.swarm.reserve(*run)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import socket
 import struct
@@ -13,8 +14,17 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+import megalfs_ext
+from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.limiter import RateLimiter
-from megalfs.engine.net.peer.encoded import ALWAYS_BYTES_S, TRIAL_BYTES, TRIALS_OF_BETTER, EncodedLane, Trials
+from megalfs.engine.net.peer.encoded import (
+    ALWAYS_BYTES_S,
+    FILE_BYTES_MAX,
+    TRIAL_BYTES,
+    TRIALS_OF_BETTER,
+    EncodedLane,
+    Trials,
+)
 from megalfs.engine.net.peer.lanes import Lane
 from megalfs.errors import RemoteProtocolError
 
@@ -64,6 +74,85 @@ def test_bytes_arrive_unchanged(ends: tuple[socket.socket, EncodedLane], tmp_pat
     assert 0.3 * MIB < sender.bytes_saved < 0.4 * MIB
 
 
+class SameOffsets:
+    """One base, with every byte at its offset in the blob."""
+
+    def __init__(self, content: bytes, *, is_public: bool = True) -> None:
+        self.content, self.is_public, self.bytes_read = content, is_public, 0
+
+    def find(self, _fd: int, offset: int, size: int) -> tuple[int, tuple[Oid, int] | None]:
+        return size, (Oid(bytes(32)), offset)
+
+    def read(self, _oid: Oid, offset: int, view: memoryview) -> bool:
+        view[:] = self.content[offset : offset + len(view)]
+        self.bytes_read += len(view)
+        return True
+
+
+def on_the_wire(
+    path: Path, content: bytes, bases: SameOffsets, *, is_exposed: bool, has_forms: bool
+) -> bytes:
+    """What a lane sends for a file. Checks that the file arrives."""
+    path.write_bytes(content)
+
+    class Recorded(Lane):
+        def send(self, octets: bytes | memoryview, **_: bool) -> None:
+            wire.write(octets)
+
+        def send_file(self, fd: int, offset: int, size: int) -> int:
+            return wire.write(os.pread(fd, min(size, 99_999), offset))
+
+        def fill(self, view: memoryview, _progressed: object = None) -> None:
+            assert wire.readinto(view) == len(view)
+
+    with socket.socket() as unused, path.open("rb") as file:
+        wire, at = io.BytesIO(), 0
+        lane = EncodedLane(Recorded(unused, is_exposed=is_exposed), encodes=True, has_forms=has_forms)
+        while at < len(content):
+            at += lane.send_file(file.fileno(), at, len(content) - at, bases)
+        wire.seek(0)
+        lane.bases = SameOffsets(bases.content)
+        lane.fill(memoryview(arrived := bytearray(len(content))))
+    assert arrived == content
+    return wire.getvalue()
+
+
+def stepped(content: bytes) -> bytes:
+    moved = np.frombuffer(content, "<u2").copy()
+    moved[::100] ^= 1
+    return moved.tobytes()
+
+
+def test_an_older_node_gets_only_the_blocks_that_it_knows(tmp_path: Path) -> None:
+    old = weights(FILE_BYTES_MAX)
+    new, out = stepped(old), bytearray(MIB)
+    sent = [
+        on_the_wire(tmp_path / "f", new, SameOffsets(old), is_exposed=False, has_forms=each)
+        for each in (False, True)
+    ]
+    assert sent[0][48:] == out[: megalfs_ext.encode_weights(new, out, base=old)]
+    assert len(sent[1]) < len(sent[0]) / 4
+
+
+@pytest.mark.parametrize("is_public", [True, False])
+def test_an_exposed_lane_uses_only_public_bases(tmp_path: Path, is_public: bool) -> None:
+    bases = SameOffsets(old := weights(5 * MIB), is_public=is_public)
+    sent = on_the_wire(tmp_path / "f", stepped(old), bases, is_exposed=True, has_forms=True)
+    assert len(sent) < 0.02 * len(old) if is_public else (len(sent), bases.bytes_read) == (len(old) + 16, 0)
+
+
+@pytest.mark.parametrize("has_forms", [True, False])
+def test_a_sender_stops_trying_a_useless_base_until_it_helps_again(tmp_path: Path, has_forms: bool) -> None:
+    """A checkpoint has an optimizer's states before its weights."""
+    old = weights(13 * MIB)
+    states, bases = old[MIB:], SameOffsets(old)
+    sent = on_the_wire(
+        tmp_path / "f", states + stepped(old[-MIB:]), bases, is_exposed=False, has_forms=has_forms
+    )
+    assert bases.bytes_read < 3 * MIB
+    assert len(sent) < 0.67 * len(states) + 0.1 * MIB
+
+
 @pytest.mark.parametrize(
     ("size", "sent"),
     [(5, 6), (1 << 30, 9), (9, 0), (9, 3)],
@@ -109,3 +198,12 @@ def test_a_sender_encodes_where_the_link_is_the_limit() -> None:
     assert not trials.is_on
     play(trials, slow_s, 2 * slow_s, 1)
     assert trials.is_on, "the link has become slow"
+
+
+def test_a_trial_without_the_base_costs_little() -> None:
+    assert all(play(Trials(always_bytes_s=0), 0.01, 1.0, 50, share=0.01)), "a training step needs no trial"
+    trials = Trials(always_bytes_s=0)
+    play(trials, 0.1, 1.0, 1, share=0.1)
+    assert not trials.is_on
+    trials.took(0.11, size=4 * MIB, sent=3 * MIB)
+    assert trials.is_on, "the trial has lost already"
