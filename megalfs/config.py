@@ -181,7 +181,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     keep: tuple[str, ...] = ()
     keep_dir: str = ""
     keep_quota: int | None = None
-    keep_grace: float = 3600.0
+    keep_grace: float | None = None
     keep_versions: int = 0
     keep_hook: str = ""
 
@@ -668,9 +668,12 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             _optional(parse_bytes),
             _size_text,
         ),
-        "keep_grace": _time(
-            """How long the previous version stays, for programs that are loading it. It is removed sooner if space is
-            needed, and later if a program has it open."""
+        "keep_grace": Key(
+            """How long each replaced version stays, for programs that are loading it. It is removed sooner if space is
+            needed, and later if a program has it open. "": an hour, and unless keep_versions is set, only for the last
+            two.""",
+            lambda value: None if value == "" else _duration(value),
+            lambda seconds: '""' if seconds is None else _duration_text(seconds),
         ),
         "keep_versions": Key(
             """How many earlier versions of each name stay as long as there is room, so that going back to one fetches

@@ -77,7 +77,7 @@ def add_commands(commands: Commands) -> None:
 def _keep(context: Context) -> int:
     args, post = context.args, find_node(context)
     if not args.names and not (args.who and args.wait):
-        for kept in _ask(post, [], again=False, who=args.who, wait=0):
+        for kept in _kept(_ask(post, [], again=False, who=args.who, wait=0)):
             context.ui.answer(kept, _line(kept))
         return 0
     subscription = {
@@ -120,13 +120,13 @@ def _wait(context: Context, post: Post, subscription: dict[str, object]) -> list
         asked_at = time.monotonic()
         left_s = None if deadline is None else max(0.0, deadline - asked_at)
         try:
-            found = _ask(post, names, again=again, poll=not again, wait=left_s, **subscription)
+            answer = _ask(post, names, again=again, poll=not again, wait=left_s, **subscription)
         except (NotFoundError, TemporaryError):
             if again or not left_s:
                 raise
             threading.Event().wait(RETRY_S)  # the node answered before, so it is probably restarting
             continue
-        again = False
+        again, found, subscription["enough"] = False, _kept(answer), answer.get("enough")
         is_over = deadline is not None and time.monotonic() >= deadline
         # With `--wait`, the command also waits for a tracker that is not up yet.
         patient = TemporaryError.exit_code if deadline is not None else None
@@ -157,9 +157,12 @@ def _raise_failures(context: Context, post: Post, failed: Sequence[dict[str, obj
     raise error_class(codes.pop())("; ".join(texts))
 
 
-def _ask(post: Post, names: Sequence[str], *, again: bool, **subscription: object) -> list[dict[str, object]]:
+def _ask(post: Post, names: Sequence[str], *, again: bool, **subscription: object) -> dict[str, object]:
     body = {"who": "", "until": None, "dir": "", **subscription, "names": names, "again": again}
-    answer = post("/v1/local/keep", timeout_s=ASK_S_MAX, body=body)
+    return post("/v1/local/keep", timeout_s=ASK_S_MAX, body=body)
+
+
+def _kept(answer: dict[str, object]) -> list[dict[str, object]]:
     return cast("list[dict[str, object]]", answer["kept"])
 
 

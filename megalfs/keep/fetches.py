@@ -18,6 +18,7 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.protocol.link import Link
+from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.pull.blob.blob import joinable_pulls
 from megalfs.engine.pull.command import PullSet
@@ -27,9 +28,12 @@ from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError, SpaceError
 from megalfs.keep.checks import Checks
 from megalfs.keep.core.keep import HUB_NAMES, Plan, Version
+from megalfs.keep.following import Follower
 from megalfs.keep.kept_models import HubNames
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.links import Links
+from megalfs.keep.overtaking import continues, until_pointless
+from megalfs.keep.partials import take_partials
 from megalfs.keep.versions import Need, Room, disk_of, free_space, make_read_only, missing_bytes
 
 if TYPE_CHECKING:
@@ -51,12 +55,15 @@ class Fetch(Struct):
     needed: Need = Need()  # in total
     reserved: Mapping[Oid, int] = {}  # the files that `needed` covers
     since: float = 0.0
-    _is_stopped: bool = False
+    record: SignedName | None = None  # the name's newest record at the start, while the fetch may finish
+    overtaken: asyncio.Task[None] | None = None  # watches the fetch once the name has moved on
+    taken_over: Sequence[Path] = ()  # partials of other versions
+    is_stopped: bool = False
 
     def stop(self) -> None:
         """Cancels the pull once: a second cancellation would interrupt its clean-up."""
-        if not self._is_stopped:
-            self._is_stopped = True
+        if not self.is_stopped:
+            self.is_stopped, self.record = True, None
             # Cancel the task after its first step, so that its `finally` runs.
             self.task.get_loop().call_soon(self.task.cancel)
 
@@ -73,6 +80,7 @@ class Fetches:
         node: PeerNode,
         hub: HubNames,
         ledger: Ledger,
+        follower: Follower,
         checks: Checks,
         links: Links,
         tasks: Tasks,
@@ -85,6 +93,7 @@ class Fetches:
         self._node = node
         self._hub = hub
         self._ledger = ledger
+        self._follower = follower
         self._checks = checks
         self._links = links
         self._tasks = tasks
@@ -93,18 +102,39 @@ class Fetches:
         self.failures: dict[str, tuple[MegalfsError, float]] = {}
         """The error and retry time of each failed version, by path."""
         self._to_fetch: deque[Version] = deque()  # from the latest plan
+        self._wanted: set[str] = set()  # the paths of that plan
         self._room = asyncio.Lock()  # keeps two fetches from reserving the same free space
+
+    def finishing(self) -> set[str]:
+        """The paths of the fetches that may finish before a newer version is fetched."""
+        return {
+            path
+            for path, fetch in self.running.items()
+            if fetch.record is not None
+            and continues(fetch.record, self._follower.newest.get(fetch.version.name))
+            and (path not in self.failures or fetch.taken())
+        }
 
     def follow(self, plan: Plan) -> None:
         """Starts the fetches that a plan wants, and stops the others."""
-        wanted = {version.path for version in plan.fetch}
-        for path in self.running.keys() - wanted:
-            self.stop(self.running[path])
+        self._wanted = wanted = {version.path for version in plan.fetch}
+        for path, fetch in self.running.items():
+            if path not in wanted:
+                self.stop(fetch)
+            elif fetch.record not in (None, self._follower.newest.get(fetch.version.name)):
+                fetch.overtaken = fetch.overtaken or self._tasks.start(self._give_way(fetch))
         self.failures = {path: failure for path, failure in self.failures.items() if path in wanted}
         self._to_fetch = deque(
             each for each in plan.fetch if each.path not in self.running and not self._links.hangs(each)
         )
         self._fetch_more()
+
+    async def _give_way(self, fetch: Fetch) -> None:
+        if fetch.record is not None:
+            newest = partial(self._follower.newest.get, fetch.version.name)
+            await until_pointless(self._node, fetch.record, newest=newest, progress=fetch.pulls.snapshot)
+        fetch.record = None
+        self._ledger.wake.set()
 
     def retry_for_space(self) -> None:
         """Lets the versions that did not fit try again at once."""
@@ -138,7 +168,7 @@ class Fetches:
         options = PullOptions(
             dest=Path(version.path),
             unedited=real_path(directory / ".versions"),
-            admit=partial(self._make_room, version),
+            admit=partial(self._admit, version),
             located=self._hub.located_for(version.name),
             contents=contents,
             is_secret=is_of_hub and not self._node.may_read(None, Oid.parse(version.oid)),
@@ -150,7 +180,9 @@ class Fetches:
             uses_lan=self._node.settings.discover and not self._node.settings.sources,
         )
         task = self._tasks.start(self._pull(version, pulls, contents))
-        self.running[version.path] = Fetch(version, pulls, task, since=self._node.now())
+        signed = self._follower.newest.get(version.name)
+        record = signed if signed is not None and str(signed.record.oid) == version.oid else None
+        self.running[version.path] = Fetch(version, pulls, task, since=self._node.now(), record=record)
 
     async def _pull(self, version: Version, pulls: PullSet, contents: dict[Oid, bytes]) -> None:
         name, started = version.name.rpartition("/")[2], self._node.now()
@@ -161,10 +193,13 @@ class Fetches:
             with map_os_errors(f"cannot use {version.directory!r}"):
                 await asyncio.to_thread(Path(version.path).parent.mkdir, parents=True, exist_ok=True)
             if version.kind == "blob":
-                await self._make_room(version, {link.oid: version.size})
+                await self._admit(version, {link.oid: version.size})
             contents |= await self._hub.store(version.name, link.oid, partial(self._make_room, version))
             names = Names(self._node.peers, self._node.record_questions, self._node.settings.sources)
             await pulls.run([str(link)], names)
+            for unused in self.running[version.path].taken_over:
+                with contextlib.suppress(OSError):
+                    await asyncio.to_thread(unused.unlink)
             await asyncio.to_thread(make_read_only, self._node.store, version)
         except MegalfsError as error:
             if is_new and isinstance(error, SpaceError):
@@ -198,6 +233,8 @@ class Fetches:
             )
         finally:
             fetch = self.running.pop(version.path, None)
+            if fetch is not None and fetch.overtaken is not None:
+                fetch.overtaken.cancel()
             if (
                 fetch is not None
                 and self._checks.disk is not None
@@ -225,6 +262,21 @@ class Fetches:
         ):
             with contextlib.suppress(MegalfsError, OSError):
                 await asyncio.to_thread(self._node.store.forget, Oid.parse(version.oid))
+
+    async def _admit(self, version: Version, sizes: Mapping[Oid, int]) -> None:
+        """Takes over what cancelled fetches of the name have left, and makes room for the rest."""
+        here = [each for each in self._ledger.notes.versions if each.location == version.location]
+        abandoned = [each for each in here if not each.is_whole and each.path not in self._wanted]
+        if abandoned := [each for each in abandoned if each.path != version.path]:
+            stopped = [self.running[each.path] for each in abandoned if each.path in self.running]
+            if ending := [each.task for each in stopped if each.is_stopped]:
+                await asyncio.wait(ending)
+            # The fetch looks for a resumed chunk in no other file, and a whole version probably has more of them.
+            takes_changed = not any(each.is_whole for each in here)
+            self.running[version.path].taken_over = await asyncio.to_thread(
+                take_partials, self._node.store, version, abandoned, takes_changed=takes_changed
+            )
+        await self._make_room(version, sizes)
 
     async def _make_room(self, version: Version, sizes: Mapping[Oid, int]) -> None:
         """Makes room for the files of a version. Removes only versions that no subscription needs.

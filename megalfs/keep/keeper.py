@@ -62,7 +62,7 @@ class Keeper:
         self._follower = follower = Follower(node, hub, ledger.troubles, changed=ledger.wake.set)
         self._checks = checks = Checks(node, ledger, tasks)
         self._links = links = Links(node, ledger, checks, self._plan)
-        self._fetches = fetches = Fetches(node, hub, ledger, checks, links, tasks, self._let_one_go)
+        self._fetches = fetches = Fetches(node, hub, ledger, follower, checks, links, tasks, self._let_one_go)
         reports = Reports(node, hub, ledger, follower, checks, links, fetches)
         self._routes = KeepRoutes(node, ledger, follower, checks, fetches, reports, tasks, self._next_pass)
         self._planning = asyncio.Lock()  # keeps a plan from linking or fetching a version during its removal
@@ -142,6 +142,7 @@ class Keeper:
             now=now,
             grace_s=settings.keep_grace,
             earlier_max=settings.keep_versions,
+            finishing=self._fetches.finishing(),
             withdrawn=self._follower.withdrawn | self._follower.distrusted(self._ledger.notes.versions),
             former=self._former,
         )

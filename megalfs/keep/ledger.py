@@ -78,7 +78,9 @@ class Ledger:
 
     def subscriptions(self) -> list[Subscription]:
         """The subscriptions of the settings and of commands."""
-        return [*self.own_subscriptions(), *self.notes.subscriptions]
+        followed = {each.location for each in self.notes.subscriptions if each.follows}
+        unnamed = [Subscription(name=name, directory=directory) for directory, name in sorted(followed)]
+        return [*self.own_subscriptions(), *self.notes.subscriptions, *unnamed]
 
     @contextlib.contextmanager
     def reporting(self, topic: str) -> Iterator[None]:

@@ -1,22 +1,32 @@
-"""The routes with which `keep` and `drop` on this machine change its subscriptions."""
+"""The routes with which `keep`, `drop` and `megalfs.follow` on this machine change its subscriptions."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
-from msgspec import to_builtins
+from msgspec import MsgspecError, convert, to_builtins
 from msgspec.structs import replace
 
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.node.http.callers import may_steer, uid_of
 from megalfs.engine.node.http.requests import read_json
+from megalfs.engine.protocol.health import Kept
 from megalfs.errors import UsageError
 from megalfs.keep.checks import CHECK_NOW_S_MAX, Checks
-from megalfs.keep.core.keep import Location, Subscription, by_location, channel_locations, parse_kept_name
+from megalfs.keep.core.keep import (
+    Location,
+    Subscription,
+    Version,
+    by_location,
+    channel_locations,
+    parse_kept_name,
+)
+from megalfs.keep.core.lease import FOLLOW_PATH, LEASE_S, FollowAnswer, FollowRequest
 from megalfs.keep.fetches import Fetches
 from megalfs.keep.following import Follower
 from megalfs.keep.ledger import Ledger
@@ -26,7 +36,7 @@ from megalfs.keep.versions import spelled_as
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
 
-PATHS = ("/v1/local/keep", "/v1/local/drop")
+PATHS = ("/v1/local/keep", "/v1/local/drop", FOLLOW_PATH)
 ANSWER_S_MAX = 5.0  # a waiting client then shows progress and asks again
 
 
@@ -60,8 +70,8 @@ class KeepRoutes:
 
     def table(self) -> Sequence[web.AbstractRouteDef]:
         """The routes, with their handlers."""
-        keep, drop = PATHS
-        return [web.post(keep, self._keep), web.post(drop, self._drop)]
+        keep, drop, follow = PATHS
+        return [web.post(keep, self._keep), web.post(drop, self._drop), web.post(follow, self._follow)]
 
     async def _keep(self, request: web.Request) -> web.Response:
         """Records subscriptions, and answers when they are ready or have failed, or after `wait` seconds.
@@ -119,14 +129,79 @@ class KeepRoutes:
             return web.json_response({"kept": to_builtins(self._reports.kept())})
         if again:
             await self._checks.check_now(locations, who)
-        wait_s = more.get("wait")
+        enough = given if isinstance(given := more.get("enough"), dict) else {}
+
+        def states() -> list[Kept]:
+            return [self._unless_overtaken(each, enough) for each in self._reports.awaited(locations, who)]
+
+        await self._wait(lambda: all(each.state != "fetching" for each in states()), more.get("wait"))
+        return web.json_response({"kept": to_builtins(states()), "enough": enough})
+
+    def _unless_overtaken(self, state: Kept, enough: dict[str, Any]) -> Kept:
+        """Counts a name as ready once it has the version that was the newest when the caller began to wait.
+
+        Args:
+            enough: the `seq` of that version, by name. The caller sends it back with its next request.
+        """
+        if (newest := self._follower.newest.get(state.name)) is None:
+            return state
+        seq = enough.setdefault(state.name, newest.record.seq)
+        if state.state == "fetching" and isinstance(seq, int) and seq <= state.have < state.seq:
+            return replace(state, state="ready", why="a newer version is arriving")
+        return state
+
+    async def _wait(self, is_over: Callable[[], bool], wait_s: object) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(
                 min(wait_s, ANSWER_S_MAX) if isinstance(wait_s, int | float) else ANSWER_S_MAX
             ):
-                while any(each.state == "fetching" for each in self._reports.awaited(locations, who)):
+                while not is_over():
                     await self._next_pass()
-        return web.json_response({"kept": to_builtins(self._reports.awaited(locations, who))})
+
+    async def _follow(self, request: web.Request) -> web.Response:
+        """Renews the lease of a program that follows a name. See `FollowRequest`."""
+        self._check(request, is_change=True)
+        try:
+            asked = convert(await read_json(request), FollowRequest)
+        except MsgspecError as error:
+            raise UsageError(f"not a subscription: {error}") from error
+        main = self._ledger.directory, parse_kept_name(asked.name)
+        channels = channel_locations(self._ledger.own_subscriptions())
+        location = next((channel for channel, its_main in channels.items() if its_main == main), main)
+        is_new = all(each.who != asked.who for each in self._ledger.notes.subscriptions)
+        self._lease(location, asked.who, asked.pinned)
+        if is_new:
+            await self._look_again([location], "")
+            await self._checks.check_now([location], "")
+        enough: dict[str, Any] = dict(asked.enough)
+
+        def state() -> Kept:
+            return self._unless_overtaken(self._reports.states([location], "")[0], enough)
+
+        def successor() -> Version | None:
+            now = state()
+            here = (each for each in self._ledger.notes.versions if each.location == location)
+            linked = next((each for each in here if each.is_whole and each.seq == now.have), None)
+            is_due = asked.moves and (asked.pinned or now.state != "fetching")
+            return linked if is_due and linked is not None and linked.oid != asked.pinned else None
+
+        if asked.moves:
+            await self._wait(lambda: successor() is not None, asked.wait_s)
+        if (version := successor()) is not None:
+            self._lease(location, asked.who, version.oid)
+        oid, path = (version.oid, version.path) if version else (asked.pinned, "")
+        return web.json_response(to_builtins(FollowAnswer(oid, path, state(), enough)))
+
+    def _lease(self, location: Location, who: str, oid: str) -> None:
+        """Subscribes for `LEASE_S`, and pins a version."""
+        until = time.time() + LEASE_S  # noqa: TID251 - outlives this process
+        others = [each for each in self._ledger.notes.subscriptions if each.who != who]
+        lease = Subscription(
+            name=location[1], directory=location[0], who=who, until=until, oid=oid, follows=True
+        )
+        self._ledger.notes.subscriptions = [*others, lease]
+        self._ledger.write_later()
+        self._ledger.wake.set()
 
     async def _drop(self, request: web.Request) -> web.Response:
         """Removes the subscriptions of `who` to the given names, or all of them if no name is given."""

@@ -3,7 +3,7 @@
 A subscription has a name, a subscriber and an expiry. The configuration, users and jobs all create subscriptions. The
 only rule for removal is that a version without a subscription may be removed. A named subscriber (a job) is pinned to
 the first version that it found, so that restarted ranks do not mix two versions. Every other subscription follows the
-name to each newer version.
+name to each newer version. A running fetch finishes first, and the versions in between are skipped.
 
 A name such as `llama@canary` is a channel of `llama`. A machine that follows it has the channel's version while the
 channel is published, and the version of `llama` otherwise. Programs find either at the path `llama`.
@@ -25,6 +25,8 @@ from megalfs.hub.core.values import HfRepo
 
 VERSIONS = ".versions"  # holds the versions; it is in the directory of models, beside the links to them
 ID_DIGITS = 12
+GRACE_S = 3600.0
+GRACED_MAX = 2  # without settings; a trainer would otherwise leave an hour of steps on each machine
 HUB_NAMES = "hf/"  # the prefix of names that come from the Hugging Face Hub instead of a publisher
 
 Location: TypeAlias = tuple[str, str]
@@ -74,6 +76,7 @@ class Subscription(Struct, frozen=True, kw_only=True):
         who: the subscriber. It is "" for the configuration and for unnamed users, which both follow the name.
         until: the expiry in seconds since 1970; None if the subscription lasts until it is dropped.
         oid: the version to which a named subscriber is pinned, once a version is known.
+        follows: a named subscriber also follows the name, and moves its pin itself. Its `oid` is "" without a pin.
     """
 
     name: str
@@ -81,6 +84,7 @@ class Subscription(Struct, frozen=True, kw_only=True):
     who: str = ""
     until: float | None = None
     oid: str | None = None
+    follows: bool = False
 
     @property
     def location(self) -> Location:
@@ -210,8 +214,9 @@ def decide(
     versions: Sequence[Version],
     *,
     now: float,
-    grace_s: float,
+    grace_s: float | None,
     earlier_max: int = 0,
+    finishing: Collection[str] = (),
     withdrawn: Collection[str] = (),
     former: Collection[Location] = (),
 ) -> Plan:
@@ -220,7 +225,9 @@ def decide(
     Args:
         now: in seconds since 1970.
         grace_s: how long the previous version stays. A program that loads it has nothing open between two files.
+            None gives `GRACE_S` to the last `GRACED_MAX` versions, or to all if `earlier_max` is set.
         earlier_max: how many earlier versions of each subscribed name stay while there is space.
+        finishing: the paths of running fetches that may finish before the newest version is fetched.
         withdrawn: names that stay on their complete local version.
         former: the names in an earlier `keep_dir`. They may have the only copy until the new one is complete.
     """
@@ -238,8 +245,11 @@ def decide(
         wanted = {subscription.oid for subscription in subscribed if subscription.who}
         follows = any(not subscription.who for subscription in subscribed)
         arrived = [each for each in here if each.is_whole or each.is_damaged]
+        newer = here[: here.index(arrived[0])] if arrived else here
+        coming = [each for each in newer if finishing and each.path in finishing][:1] or newer[:1]
+        goes_on = follows and location[1] not in withdrawn
         if follows:
-            wanted.update(each.oid for each in arrived[:1] + ([] if location[1] in withdrawn else here[:1]))
+            wanted.update(each.oid for each in arrived[:1] + (coming if goes_on else []))
         # While the newest version arrives, the name links to the one before. Earlier ones may have been rolled back.
         usable = arrived[:1] if follows else [each for each in here if each.oid in wanted]
         target = next((each for each in usable if each.is_whole), None)
@@ -247,15 +257,17 @@ def decide(
         fetch += [each for each in here if each.oid in wanted and not each.is_whole]
         is_complete = not any(each.oid in wanted and not each.is_whole for each in here)
         earlier_left = earlier_max if subscribed else 0
+        graced = _graced(here, now=now, grace_s=grace_s, is_limited=grace_s is None and not earlier_max)
         for each in here:
-            if each.oid in wanted or each is target:
+            if each.oid in wanted or each is target or (goes_on and each is here[0]):
                 continue
-            is_recent = each.left_at is not None and now < each.left_at + grace_s
+            is_recent = each in graced
             if each.is_whole and earlier_left:
                 earlier_left -= 1
                 is_recent = True
             # An incomplete older version helps to fetch the newest, whose files are mostly the same.
-            is_useful = is_recent if each.is_whole else not is_complete
+            is_skipped = follows and each.left_at is None and not (each in newer and each.seq < coming[0].seq)
+            is_useful = is_recent if each.is_whole else not (is_complete or is_skipped)
             (spare if is_useful and (subscribed or _main_location(location) in followed) else drop).append(
                 each
             )
@@ -268,6 +280,14 @@ def decide(
     spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))
     drop, spare = ([each for each in found if each not in linked] for found in (drop, spare))
     return Plan(tuple(fetch), links, tuple(drop), tuple(spare))
+
+
+def _graced(here: Iterable[Version], *, now: float, grace_s: float | None, is_limited: bool) -> list[Version]:
+    """The versions that a name has left so recently that a program may still be loading them."""
+    since = now - (GRACE_S if grace_s is None else grace_s)
+    recent = [each for each in here if each.is_whole and each.left_at is not None and each.left_at > since]
+    recent.sort(key=lambda each: each.left_at or 0.0, reverse=True)
+    return recent[:GRACED_MAX] if is_limited else recent
 
 
 def _main_links(

@@ -1,0 +1,38 @@
+"""The requests of `megalfs.follow` to its node. The subscription is a lease, so a killed program leaves none."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from megalfs.engine.protocol.health import Kept
+
+FOLLOW_PATH = "/v1/local/follow"
+LEASE_S = 120.0
+
+
+class FollowRequest(Struct, frozen=True, kw_only=True):
+    """Follows a name for another `LEASE_S`.
+
+    Attributes:
+        pinned: the oid of the version that the program uses; "" for none.
+        moves: move the pin to the name's version if that is another one. The node waits up to `wait_s` for that.
+        enough: from the last answer.
+    """
+
+    name: str
+    who: Annotated[str, Meta(min_length=1, max_length=255)]
+    pinned: Annotated[str, Meta(pattern="^([0-9a-f]{64})?$")] = ""
+    moves: bool = False
+    wait_s: float | None = None
+    enough: dict[str, int] = {}
+
+
+class FollowAnswer(Struct, frozen=True):
+    """The pinned version. `path` is "" unless the pin has moved."""
+
+    pinned: str
+    path: str
+    state: Kept
+    enough: dict[str, int]
