@@ -252,6 +252,7 @@ async def run_node(
         if await _ends_before(stop, publishing):
             node.is_ready = True
             node.look_after_files()
+            beside.keep_running(node.names.changes.watch_root)
             if not tracker_only:
                 beside.keep_running(watch_twins, node)
             node.announcer.wake()

@@ -219,6 +219,7 @@ class Fetches:
                 version, is_whole=True, is_damaged=False, size=pulls.snapshot().bytes_total, left_at=None
             )
             self._ledger.write_later()
+            self._pass_on(version)
             size, fetched = pulls.snapshot().bytes_total, max(tally.bytes_fetched, 1)
             tell(
                 "ready",
@@ -277,6 +278,12 @@ class Fetches:
                 take_partials, self._node.store, version, abandoned, takes_changed=takes_changed
             )
         await self._make_room(version, sizes)
+        self._pass_on(version)
+
+    def _pass_on(self, version: Version) -> None:
+        """Wakes the nodes that follow a name through this one. They get a record only once its blob is here."""
+        if (signed := self._follower.newest.get(version.name)) and str(signed.record.oid) == version.oid:
+            self._node.names.changes.tell(signed)
 
     async def _make_room(self, version: Version, sizes: Mapping[Oid, int]) -> None:
         """Makes room for the files of a version. Removes only versions that no subscription needs.

@@ -1,4 +1,4 @@
-"""Follows names: polls for their newest records, and records why a name cannot be followed."""
+"""Follows names: looks up their newest records, at a change and by polling. Records why one cannot be followed."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.lan import no_neighbours
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import in_daemon_thread
@@ -16,6 +17,7 @@ from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.pull.name_lookup import Names, WithdrawnError, newest
 from megalfs.errors import MegalfsError, SpaceError, StoreError
 from megalfs.keep.core.keep import HUB_NAMES, Version, without_channel
+from megalfs.keep.watching import Watches
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
@@ -49,6 +51,11 @@ class Follower:
         self._turns = {is_of_hub: asyncio.Semaphore(AT_ONCE) for is_of_hub in (False, True)}
         self._polled: set[str] = set()  # the names whose poll is still running
         self._lookups = Tasks()
+        self._latest: dict[str, object] = {}  # a token for each name's latest running lookup
+        self._subscribed: Callable[[], Collection[str]] = tuple
+        self._watches = Watches(node, self._have_changed)
+        self._changed_names: dict[str, bool] = {}  # being looked up; True if it has changed again since
+        node.names.changes.listeners.append(lambda signed: self._have_changed([signed.record.name]))
         self.newest: dict[str, SignedName] = {}
         self.unknown: dict[str, MegalfsError] = {}  # why a name cannot be followed
 
@@ -68,10 +75,33 @@ class Follower:
 
     async def run(self, names: Callable[[], Collection[str]]) -> None:
         """Polls until cancelled."""
+        self._subscribed = names
         try:
             await self._poll(names)
         finally:
+            self._subscribed = tuple
+            await self._watches.close()
             await self._lookups.close()
+
+    def _have_changed(self, names: Collection[str]) -> None:
+        for name in self._subscribed() if names else ():
+            if name in names or without_channel(name) in names:
+                if name not in self._changed_names:
+                    self._lookups.start(self._look_at_changed(name))
+                self._changed_names[name] = True
+
+    async def _look_at_changed(self, name: str) -> None:
+        try:
+            while self._changed_names[name]:
+                self._changed_names[name] = False
+                await self._look([name], asks_buckets=False)
+        finally:
+            del self._changed_names[name]
+
+    def _asked(self, place: HostPort | str, error: MegalfsError | None) -> None:
+        self._node.last_answers.record(place, error)
+        if error is None and isinstance(place, HostPort):
+            self._watches.add(place)
 
     async def _poll(self, names: Callable[[], Collection[str]]) -> None:
         while True:
@@ -92,6 +122,11 @@ class Follower:
 
     async def look(self, names: Collection[str], *, asks_buckets: bool) -> None:
         """Asks for the newest record of each name."""
+        published = [name for name in self._subscribed() if not name.startswith(HUB_NAMES)]
+        self._watches.watch_for({*published, *map(without_channel, published)})
+        await self._look(names, asks_buckets=asks_buckets)
+
+    async def _look(self, names: Collection[str], *, asks_buckets: bool) -> None:
         settings = self._node.settings
         sources = settings.sources
         uses_lan = settings.discover and not sources
@@ -102,7 +137,7 @@ class Follower:
             replace(sources, strangers=frozenset(map(str, sources.peers))),
             neighbours=self._node.neighbours.heard if uses_lan else no_neighbours,
             doubts=self._troubles.say,
-            asked=self._node.last_answers.record,
+            asked=self._asked,
         )
         nodes = replace(asked, sources=replace(asked.sources, origins=()))
         if asks_buckets:
@@ -129,9 +164,12 @@ class Follower:
 
     async def _follow(self, name: str, names: Names) -> None:
         async with self._turns[name.startswith(HUB_NAMES)]:
+            self._latest[name] = token = object()
             try:
                 found = await self._newest(name, names)
             except MegalfsError as error:
+                if self._latest.get(name) is not token:
+                    return  # a later lookup may have stored a newer record, so that this one seems to go back
                 last = self.newest.get(name)
                 if last and (isinstance(error, WithdrawnError) or not self._trusts(name, last.key)):
                     del self.newest[name]
@@ -142,8 +180,13 @@ class Follower:
                 return
             finally:
                 self._polled.discard(name)
+                if not (is_overtaken := self._latest.get(name) is not token):
+                    del self._latest[name]
+        if is_overtaken and (last := self.newest.get(name)) and last.record.seq > found.record.seq:
+            return
         if (before := self.unknown.pop(name, None)) is not None:
             self._troubles.end(("follow", name, before.exit_code))
         if self.newest.get(name) != found:
             self.newest[name] = found
+            self._node.names.changes.tell(found)
             self._changed()

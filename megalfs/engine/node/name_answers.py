@@ -9,6 +9,7 @@ from megalfs.config import Settings
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.cluster import Cluster
 from megalfs.engine.net.threads import for_asker
+from megalfs.engine.node.name_changes import NameChanges
 from megalfs.engine.node.record_questions import mark_of
 from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.protocol.node_key import NodeKey
@@ -53,12 +54,19 @@ class NameAnswers:
         self._own_key = own_key
         self._cluster = cluster
         self._readable = readable
+        self.changes = NameChanges(store.root, self._is_visible)
+        self.changes.listeners.append(lambda _: announcer.wake())
+        announcer.on_new_name = self.changes.tell
 
     def serve(self, calls: Calls) -> None:
         """Registers the handlers for the requests of other nodes."""
         calls.serve("names", WantedName, self._names)
         calls.serve("news", WantedNews, self._news)
         calls.serve("meaning", WantedMeaning, self._meaning)
+        self.changes.serve(calls)
+
+    def _is_visible(self, name: str, asker: NodeKey, keys: Set[NodeKey]) -> bool:
+        return any(each.key in keys for each in self.names_of(name, asker=asker, keys=keys))
 
     def names_of(
         self,

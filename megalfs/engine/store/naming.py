@@ -73,6 +73,7 @@ def sign_name(
     if known is not None and not has_history(store.root, meaning.name):
         remember_name(store.root, known)  # signed by a release that kept no history
     store.put_name(signed)
+    store.sidecars.touch_name(signed.key.raw, meaning.name)
     return signed
 
 

@@ -210,10 +210,17 @@ class Sidecars:
 
     def write_name(self, key: bytes, name: str, record: bytes) -> None:
         """Stores a signed name record so that it survives a power cut. Losing its seq would admit an old record."""
-        file_name = hashlib.sha256(key + b"\0" + name.encode()).hexdigest()
         with map_os_errors("cannot store the name record"):
-            write_atomic(self._root.names / file_name, record, durable=True)
+            write_atomic(self._name_file(key, name), record, durable=True)
             fsync_dir(self._root.names)
+
+    def touch_name(self, key: bytes, name: str) -> None:
+        """Tells the root's nodes, which watch these files, that the index has a name's new record."""
+        with suppress(OSError):
+            os.utime(self._name_file(key, name))
+
+    def _name_file(self, key: bytes, name: str) -> Path:
+        return self._root.names / hashlib.sha256(key + b"\0" + name.encode()).hexdigest()
 
     def names(self) -> Iterator[bytes]:
         """The bytes of every name record; the reader checks them."""

@@ -130,6 +130,7 @@ class Announcer:
         self._names = {is_private: NameTable() for is_private in (False, True)} if is_tracker else {}
         # For a tracker that cannot dial us, returns our relayed address and our address in the local network.
         self.elsewhere: Callable[[HostPort], tuple[HostPort, HostPort] | None] = lambda _: None
+        self.on_new_name: Callable[[SignedName], None] = lambda _: None  # called by threads, on a tracker
         self.request_count = 0
         # Trackers that a repository names. Only that repository's blobs are announced to them.
         self.scoped: dict[str, set[Oid]] = {}
@@ -498,6 +499,9 @@ class Announcer:
         if names is not None:
             with self._lock:
                 has_room &= not names.put(signed, source=asker.host, now=now)
+                for each in signed:
+                    if each in names.find(each.record.name, keys={each.key}, is_any=False, now=now):
+                        self.on_new_name(each)
         if not has_room:
             with self._lock:
                 self._table_troubles.say(

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Annotated, Any, TypeVar
 
@@ -71,6 +72,7 @@ class _Nothing(Struct, frozen=True):
 class _Service(Struct, frozen=True):
     question: type[Any]
     answer: Callable[[Asker, Any], Awaitable[Struct]]
+    is_held: bool
 
 
 class Calls:
@@ -86,6 +88,7 @@ class Calls:
         self._services: dict[str, _Service] = {}
         self._waiting: dict[Session, dict[int, asyncio.Future[bytes]]] = {}
         self._open_count: dict[Session, int] = {}
+        self._held_count: Counter[Session] = Counter()  # those of the open calls that wait for an event
         self._open_bytes = 0
         self.silent_since: dict[Session, float] = {}  # the time of the first call since the last response
         self._last_number = 0
@@ -98,9 +101,15 @@ class Calls:
         service: str,
         question: type[Question],
         answer: Callable[[Asker, Question], Awaitable[Struct]],
+        *,
+        is_held: bool = False,
     ) -> None:
-        """Registers the handler of a service. Handlers run blocking work through `threads.for_asker`."""
-        self._services[service] = _Service(question, answer)
+        """Registers the handler of a service. Handlers run blocking work through `threads.for_asker`.
+
+        Args:
+            is_held: the handler waits for an event. Its session counts as idle meanwhile.
+        """
+        self._services[service] = _Service(question, answer, is_held)
 
     def received(self, session: Session, message: Call | Answer | Refuse) -> None:
         """Handles a message from a session's control connection."""
@@ -131,6 +140,8 @@ class Calls:
     async def _answer(self, session: Session, call: Call) -> None:
         asker_address.set(session.host)
         reply: Answer | Refuse
+        if is_held := call.service in self._services and self._services[call.service].is_held:
+            self._held_count[session] += 1
         try:
             body = await self._reply(
                 Asker(session.key, session.hello.instance, session.host), call.service, call.body
@@ -143,6 +154,10 @@ class Calls:
             self._open_count[session] -= 1
             if not self._open_count[session]:
                 del self._open_count[session]
+            if is_held:
+                self._held_count[session] -= 1
+                if not self._held_count[session]:
+                    del self._held_count[session]
         session.send(reply)
 
     async def _reply(self, asker: Asker, name: str, body: bytes) -> bytes:
@@ -160,8 +175,13 @@ class Calls:
 
     # --- asking ----------------------------------------------------------------------------------------------
 
-    async def ask(self, place: HostPort, service: str, question: Struct, shape: type[Found]) -> Found:
+    async def ask(
+        self, place: HostPort, service: str, question: Struct, shape: type[Found], *, held_s: float = 0.0
+    ) -> Found:
         """Calls a service of the node at an address.
+
+        Args:
+            held_s: how long the service may wait for an event. The node does not count as silent meanwhile.
 
         Raises:
             OwnNodeError: the address belongs to this node.
@@ -169,7 +189,8 @@ class Calls:
             RemoteProtocolError: the response is invalid.
             MegalfsError: the node refused; the class matches the kind of refusal.
         """
-        return (await self.ask_with_session(place, service, question, shape))[1]
+        session = await self._connect(place.host, place.port)
+        return await self.ask_session(session, service, question, shape, held_s=held_s)
 
     async def ask_with_key(
         self, place: HostPort, service: str, question: Struct, shape: type[Found]
@@ -186,10 +207,10 @@ class Calls:
         return session, await self.ask_session(session, service, question, shape)
 
     async def ask_session(
-        self, session: Session, service: str, question: Struct, shape: type[Found]
+        self, session: Session, service: str, question: Struct, shape: type[Found], *, held_s: float = 0.0
     ) -> Found:
         """As `ask`, for a node that is connected."""
-        answer = await self._exchange(session, service, msgspec.msgpack.encode(question))
+        answer = await self._exchange(session, service, msgspec.msgpack.encode(question), held_s)
         try:
             return msgspec.msgpack.decode(answer, type=shape)
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
@@ -204,17 +225,18 @@ class Calls:
         """As `threads.wait_for_loop`, on the loop of this node."""
         return wait_for_loop(self._loop, work)
 
-    async def _exchange(self, session: Session, service: str, body: bytes) -> bytes:
+    async def _exchange(self, session: Session, service: str, body: bytes, held_s: float) -> bytes:
         self._last_number = number = (self._last_number + 1) % (1 << 32)
         waiting = self._waiting.setdefault(session, {})
         answer: asyncio.Future[bytes] = self._loop.create_future()
         waiting[number] = answer
-        self.silent_since.setdefault(session, self._loop.time())
+        if not held_s:
+            self.silent_since.setdefault(session, self._loop.time())
         session.send(Call(number, service, body))
         if session.is_closed:
             self.left(session)
         try:
-            async with asyncio.timeout(ANSWER_S_MAX):
+            async with asyncio.timeout(held_s + ANSWER_S_MAX):
                 return await answer
         except TimeoutError as error:
             raise TemporaryError(f"{session.name} did not answer within {ANSWER_S_MAX:.0f} s") from error
@@ -226,7 +248,7 @@ class Calls:
 
     def is_busy(self, session: Session) -> bool:
         """Whether a call is pending in either direction."""
-        return session in self._waiting or session in self._open_count
+        return session in self._waiting or self._open_count.get(session, 0) > self._held_count[session]
 
     def left(self, session: Session) -> None:
         """Fails the pending calls of a session that has ended."""

@@ -81,6 +81,19 @@ def test_an_incomplete_older_version_stays_until_the_newest_is_complete() -> Non
     assert plan(version(1), begun, version(3)) == " / 3 / 2,1 / "
 
 
+def test_versions_that_overtake_a_running_fetch_wait_or_are_skipped() -> None:
+    begun, running, skipped, newest = (version(seq, is_whole=False) for seq in (2, 3, 4, 5))
+    subscriptions, here = (
+        [Subscription(name="m", directory="/models")],
+        [version(1), begun, running, skipped, newest],
+    )
+    found = decide(subscriptions, here, now=0, grace_s=None, finishing={running.path})
+    assert (found.fetch, found.drop, found.spare) == ((running,), (skipped,), (begun,))
+    assert not decide(
+        subscriptions, here, now=0, grace_s=None, finishing={running.path}, withdrawn={"m"}
+    ).fetch
+
+
 @pytest.mark.parametrize("name", [".versions", "a/.b", "../a", "/a", ""])
 def test_names_that_cannot_stand_beside_the_versions(name: str) -> None:
     with pytest.raises(UsageError):

@@ -1,0 +1,77 @@
+"""Keeps a request open at each source of names, which answers it when a followed name changes."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING
+
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.node.name_changes import HELD_S, WATCHED_MAX, Changes, WantedChanges, mark_of_name
+from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
+from megalfs.errors import MegalfsError, NotFoundError
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+
+SOURCES_MAX = 64
+REST_S = 0.02  # between two requests, so that a source which always answers at once costs little
+OLDER_S = 600.0  # a release without this request may have been upgraded by then
+
+
+class Watches:
+    """The open requests of one node."""
+
+    def __init__(self, node: PeerNode, changed: Callable[[Collection[str]], None]) -> None:
+        """
+        Args:
+            changed: called with names that a source has a new record of.
+        """
+        self._node = node
+        self._changed = changed
+        self._tasks = Tasks()
+        self._wanted = WantedChanges(b"", [])
+        self._running: dict[HostPort, asyncio.Task[None]] = {}
+        self._numbers: dict[HostPort, int] = {}  # of each source's last answer
+        self._older_until: dict[HostPort, float] = {}
+
+    def watch_for(self, names: Collection[str]) -> None:
+        """Sets the names. Requests for other names or other trusted keys are replaced."""
+        marks = b"".join(map(mark_of_name, sorted(names)[:WATCHED_MAX]))
+        keys = [key.raw for key in sorted(self._node.settings.sources.keys)[:NAMES_PER_ANSWER_MAX]]
+        if (marks, keys) != (self._wanted.marks, self._wanted.keys):
+            self._wanted, running, self._running = WantedChanges(marks, keys), self._running, {}
+            for place, task in running.items():
+                task.cancel()
+                self.add(place)
+
+    def add(self, place: HostPort) -> None:
+        """Watches a source that has just answered a lookup, until a request to it fails."""
+        now = self._node.now()
+        is_due = place not in self._running and now >= self._older_until.get(place, -math.inf)
+        if is_due and self._wanted.marks and self._wanted.keys and len(self._running) < SOURCES_MAX:
+            self._running[place] = self._tasks.start(self._watch(place))
+
+    async def close(self) -> None:
+        """Ends all requests."""
+        await self._tasks.close()
+        self._running.clear()
+
+    async def _watch(self, place: HostPort) -> None:
+        try:
+            while True:
+                wanted = WantedChanges(self._wanted.marks, self._wanted.keys, self._numbers.get(place))
+                answer = await self._node.calls.ask(place, "changes", wanted, Changes, held_s=HELD_S)
+                self._numbers[place] = answer.number
+                self._changed(answer.names)
+                if wanted.since is not None:
+                    await asyncio.sleep(REST_S)
+        except MegalfsError as error:
+            del self._running[place]
+            self._numbers.pop(place, None)
+            if isinstance(error, NotFoundError):
+                now = self._node.now()
+                self._older_until = {each: until for each, until in self._older_until.items() if until > now}
+                self._older_until[place] = now + OLDER_S
