@@ -272,14 +272,19 @@ def decide(
                 each
             )
     links |= _main_links(subscriptions, versions, links)
-    linked = set(links.values())
     missing = {location[1] for location in all_subscribed if links[location] is None}
     moved = {at for at in former if at not in all_subscribed and at[1] in missing}
+    return _without_needed(Plan(tuple(fetch), links, tuple(drop), tuple(spare)), moved)
+
+
+def _without_needed(plan: Plan, moved: Collection[Location]) -> Plan:
+    """Removes no linked version. Whole versions at the `moved` locations go only when space is needed."""
+    linked, drop, spare = set(plan.links.values()), list(plan.drop), list(plan.spare)
     spare += [each for each in drop if each.is_whole and each.location in moved]
     drop = [each for each in drop if not (each.is_whole and each.location in moved)]
     spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))
     drop, spare = ([each for each in found if each not in linked] for found in (drop, spare))
-    return Plan(tuple(fetch), links, tuple(drop), tuple(spare))
+    return replace(plan, drop=tuple(drop), spare=tuple(spare))
 
 
 def _graced(here: Iterable[Version], *, now: float, grace_s: float | None, is_limited: bool) -> list[Version]:
