@@ -13,6 +13,7 @@ class MegalfsError(Exception):
         hint: what the user can do about it; a traceback shows it too.
         rejected: the number of corrupt pieces that a pull received, by source.
         files: the oid, path and size of each file that a pull completed despite the error.
+        removed: the paths of the files that a pull removed despite the error.
         bytes_kept: the bytes that a pull left on the disk. The same command resumes without fetching them again.
     """
 
@@ -25,6 +26,7 @@ class MegalfsError(Exception):
         self.hint = hint
         self.rejected: dict[str, int] = {}
         self.files: list[dict[str, object]] = []
+        self.removed: list[str] = []
         self.bytes_kept = 0
 
     @property

@@ -221,6 +221,8 @@ async def pull_async(
     origins: Texts = (),
     keys: Texts = (),
     force: bool = False,
+    delete: bool | None = None,
+    dry_run: bool = False,
     link: str | None = None,
     wait_peers: float | str | None = None,
     linger: float | str = 0.0,
@@ -245,6 +247,7 @@ async def pull_async(
         dest: a file, or a directory that exists; None: the target's name, in the current directory.
         peer, tracker, origin, key: sources besides those in the settings: `HOST:PORT`, URLs, `did:key:...`. The plurals
             mean the same.
+        delete: True is `--delete`, and False is `--no-delete`.
         wait_peers, linger: seconds, or a string such as "5m".
         limit_up, limit_down: bytes per second, or a string such as "200M".
         layers, experts: the parts to fetch of a model at `hf://`, such as "0-39".
@@ -261,20 +264,19 @@ async def pull_async(
         share=share, discover=discover, link=link, listen=listen, advertise=advertise,
         limit_up=limit_up, limit_down=limit_down, trackers=listed(tracker) or None,
     )  # fmt: skip
+    trusted = _keys(_listed_keys(key, keys), root)
     options = PullOptions(
         dest=None if dest is None else _path(dest),
         is_dest_directory=dest is not None and os.fspath(dest).endswith(os.sep),
-        sources=_sources(
-            listed(peer, peers), tracker, listed(origin, origins), _keys(_listed_keys(key, keys), root)
-        ),
-        force=force,
+        sources=_sources(listed(peer, peers), tracker, listed(origin, origins), trusted),
+        force=force, delete=delete, is_dry=dry_run,
         listen=None if listen is None else settings.listen,
         proxies=proxies(os.environ),
         wait_peers_s=WAIT_PEERS_S if wait_peers is None else _seconds(wait_peers),
         wait_lost_s=WAIT_LOST_S if wait_peers is None else _seconds(wait_peers),
         linger_s=_seconds(linger),
         schemes=[HfScheme(_hub_access(settings, include, exclude), _share(layers, experts))],
-    )
+    )  # fmt: skip
     return await pull_here(_targets(target), options, settings, root=root, on_progress=on_progress)
 
 

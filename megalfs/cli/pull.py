@@ -19,11 +19,12 @@ from megalfs.cli.arguments import (
 )
 from megalfs.cli.pipes import check_one_file, for_output, with_stdin_lines, write_stdout
 from megalfs.cli.ui import count_text, rate_text, share_text, size_text, time_text
-from megalfs.errors import MegalfsError
+from megalfs.errors import CancelledByUserError, MegalfsError
 
 if TYPE_CHECKING:
     import argparse
     import asyncio
+    from collections.abc import Sequence
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
@@ -60,9 +61,13 @@ def add_commands(commands: Commands) -> None:
         metavar="SECONDS",
         help="keep sharing afterwards, such as 30 or 10m (0)",
     )
-    parser.add_argument(
-        "--force", action="store_true", help="replace a file that was never published or pulled"
-    )
+    text = "replace files that no pull has written, also published ones"
+    parser.add_argument("--force", action="store_true", help=text)
+    deleting = parser.add_mutually_exclusive_group()
+    text = "make the directory -o DEST equal to the tree: remove its other files, once all have arrived"
+    deleting.add_argument("--delete", action="store_true", default=None, help=text)
+    text = "remove nothing, not even the files that only an earlier version had"
+    deleting.add_argument("--no-delete", dest="delete", action="store_false", default=None, help=text)
     parser.add_argument("--no-share", action="store_true", help="do not serve what was fetched")
     parser.add_argument(
         "--link",
@@ -71,7 +76,7 @@ def add_commands(commands: Commands) -> None:
         " hard makes the original read-only too, since both are one file",
     )
     for name, text in (
-        ("include", "only these paths of a git work tree or a model"),
+        ("include", "only these paths of a directory, a git work tree or a model"),
         ("exclude", "not these paths"),
     ):
         add_many(parser, f"--{name}", str, "PATTERN", f"{text}; patterns as in git lfs pull and hf download")
@@ -82,7 +87,9 @@ def add_commands(commands: Commands) -> None:
             metavar="A-B",
             help=f"fetch only these {name} of a model at hf://, such as {text}",
         )
-    parser.add_argument("-n", "--dry-run", action="store_true", help="only show what each TARGET is")
+    parser.add_argument(
+        "-n", "--dry-run", action="store_true", help="only show what each TARGET is, and which files would go"
+    )
     add_sharing(parser, listen_help="where to listen for peers during the pull (ports 7427-7447, then any)")
 
 
@@ -99,6 +106,10 @@ def _pull(context: Context) -> int:
         check_one_file(len(context.args.targets))
     if context.args.dry_run:
         return _dry_run(context)
+    return _run(context)
+
+
+def _run(context: Context) -> int:
     settings = context.settings()
     gc.disable()  # imported objects stay alive, so the collector would scan them in vain
     from megalfs.cli.progress import ProgressBar
@@ -117,6 +128,9 @@ def _pull(context: Context) -> int:
 
         def show(summary: PullSummary) -> None:
             progress.close()
+            if args.dry_run:
+                _show_rehearsal(context, summary)
+                return
             if args.output == "-":
                 write_stdout(summary)
             show_summary(context, summary)
@@ -138,6 +152,7 @@ def _pull(context: Context) -> int:
             return run_until_signal(context.ui, work).exit_code
         except MegalfsError as error:
             progress.close()
+            _show_removed(context, error.removed)
             if not context.ui.is_json:
                 for file in error.files:
                     context.ui.result(str(file["path"]))
@@ -163,6 +178,8 @@ def _options(context: Context, settings: Settings) -> PullOptions:
             keys=frozenset(args.key),
         ),
         force=args.force,
+        delete=args.delete,
+        is_dry=args.dry_run,
         wait_peers_s=WAIT_PEERS_S if args.wait_peers is None else args.wait_peers,
         wait_lost_s=WAIT_LOST_S if args.wait_peers is None else args.wait_peers,
         linger_s=args.linger,
@@ -193,6 +210,7 @@ def show_summary(context: Context, summary: PullSummary) -> None:
     ui = context.ui
     for line in summary.notes:
         ui.note(line)
+    _show_removed(context, summary.removed)
     for peer_name, count in summary.tally.rejected.items():
         ui.warn(f"{peer_name} sent {count} wrong pieces and was banned")
     if ui.is_json:
@@ -203,6 +221,37 @@ def show_summary(context: Context, summary: PullSummary) -> None:
     ui.note(_totals(summary))
 
 
+def _show_removed(context: Context, paths: Sequence[Path | str]) -> None:
+    from megalfs.engine.protocol.pathrules import escape_for_terminal
+
+    for path in paths:
+        context.ui.note(f"removed {escape_for_terminal(str(path))}")
+    if paths:
+        context.ui.note(f"removed {count_text(len(paths), 'file')} that this version does not have")
+
+
+def _show_rehearsal(context: Context, summary: PullSummary) -> None:
+    from megalfs.engine.protocol.pathrules import escape_for_terminal
+
+    ui = context.ui
+    if ui.is_json:
+        ui.record({"event": "dry_run", **_changes(summary), "replaced": list(map(str, summary.replaced))})
+        return
+    lines = [f"would remove {path}" for path in summary.removed]
+    lines += [f"would replace {path}" for path in summary.replaced]
+    lines += [f"would set aside {old} as {new.name}" for old, new in summary.set_aside.items()]
+    for line in lines:
+        ui.result(escape_for_terminal(line))
+    ui.note(f"would remove {count_text(len(summary.removed), 'file')}; nothing was changed")
+
+
+def _changes(summary: PullSummary) -> dict[str, object]:
+    return {
+        "removed": list(map(str, summary.removed)),
+        "set_aside": [{"path": str(old), "to": str(new)} for old, new in summary.set_aside.items()],
+    }
+
+
 def _done(summary: PullSummary) -> dict[str, object]:
     fetched = summary.tally.bytes_fetched
     return {
@@ -210,6 +259,7 @@ def _done(summary: PullSummary) -> dict[str, object]:
         "files": [
             {"oid": str(file.oid), "path": str(file.path), "size": file.size} for file in summary.files
         ],
+        **_changes(summary),
         "bytes_fetched": fetched,
         "bytes_wire": summary.tally.bytes_wire,
         "bytes_reused": summary.tally.bytes_reused,
@@ -238,15 +288,33 @@ def _totals(summary: PullSummary) -> str:
 
 
 def _dry_run(context: Context) -> int:
-    """Describes each TARGET from local information, without any request."""
+    """Describes each TARGET from local information. Only a destination that exists needs a request, for its tree."""
     from megalfs.engine.pull.options import scheme_of
     from megalfs.engine.pull.targets import describe
 
     schemes = _schemes(context, context.settings())
+    has_destination = False
     with context.store(create=True) as store:
         for target in context.args.targets:
             scheme = scheme_of(target, schemes)
             found = describe(store, target) if scheme is None else scheme.describe(target)
             facts = " ".join(f"{name}={value}" for name, value in found.items() if value is not None)
             context.ui.answer({"target": target, **found}, f"{target}: {facts}")
-    return 0
+            if found["kind"] in {"link", "name", "oid"}:
+                has_destination |= _has_destination(target, context.args.output)
+    if context.args.delete:
+        return _run(context)
+    try:
+        return _run(context) if has_destination else 0
+    except CancelledByUserError:
+        raise
+    except MegalfsError as error:
+        context.ui.warn(f"the pull would fail: {error.line}")
+        return 0
+
+
+def _has_destination(target: str, dest: str | None) -> bool:
+    from megalfs.engine.pull.targets import read_target
+
+    wanted = read_target(target, cwd=Path.cwd()).wanted
+    return dest != "-" and os.path.lexists(dest or (wanted[0].name if wanted else target.rpartition("/")[2]))

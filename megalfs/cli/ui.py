@@ -148,6 +148,8 @@ class Ui:
             facts["rejected"] = error.rejected
             if error.files:
                 facts["files"] = error.files
+            if error.removed:
+                facts["removed"] = error.removed
             if error.bytes_kept:
                 facts["bytes_kept"] = error.bytes_kept
             # stdout may be a broken pipe. The exit code still reports the error.

@@ -47,6 +47,7 @@ from megalfs.engine.publish.ingest import take_up
 from megalfs.engine.publish.moves import follow_move, record_move
 from megalfs.engine.store.batches import batches
 from megalfs.engine.store.state import FileState, best_states
+from megalfs.engine.writing.originals import Originals
 from megalfs.engine.writing.removing import remove
 from megalfs.engine.writing.tree_directory import forget_directory
 from megalfs.errors import (
@@ -416,7 +417,7 @@ def remove_version(store: Store, version: Version) -> None:
     with map_os_errors(f"cannot remove {str(path)!r}"):
         for each in [each for each in below if is_own_file(each.name)]:
             each.unlink(missing_ok=True)
-        _move_added_files(store, version)
+        _save_originals(store, version)
         _drop_root_copies(store, version)
     with suppress(NotFoundError, UsageError):
         remove(store, indexed_path(version), HUB_CLIENTS, is_forced=True)
@@ -433,24 +434,34 @@ def remove_version(store: Store, version: Version) -> None:
                 folder.rmdir()
 
 
-def _move_added_files(store: Store, version: Version) -> None:
-    """Moves the files that programs have saved in a version to `SAVED`. Without the tree, they cannot be told apart."""
-    top = indexed_path(version)
-    if version.kind != "tree" or not store.holds(Oid.parse(version.oid)):
-        return
-    listed = dict(_files(store, version))
-    saved = Path(version.directory, SAVED, version.name, f"{top.name}-{nonce()}")
-    added = [
+def _save_originals(store: Store, version: Version) -> None:
+    """Moves the files that programs have added to a version, or have changed in it, to `SAVED`."""
+    top, originals = indexed_path(version), Originals(store)
+    listed: dict[bytes, Oid] = {}
+    with suppress(NotFoundError, ChangedError):  # without the tree, only the records of pulls tell
+        listed = dict(_files(store, version))
+
+    def is_original(path: Path) -> bool:
+        if (oid := listed.get(bytes(path))) is None:
+            return bool(listed) or path.is_symlink() or not originals.is_pulled(path)
+        is_same = store.oid_at(path) == oid or store.seems_unchanged(oid, path)
+        return not (is_same or store.oid_among(path, {oid: None}))
+
+    files = top.rglob("*") if top.is_dir() else [top]
+    found = [
         path
-        for path in top.rglob("*")
-        if bytes(path) not in listed and (path.is_symlink() or path.is_file())
-        if not is_temporary(path.name) and path.parent.name != "__pycache__"
+        for path in files
+        if (path.is_symlink() or path.is_file()) and not is_temporary(path.name)
+        if path.parent.name != "__pycache__" and is_original(path)
     ]
-    for path in added:
-        (target := saved / path.relative_to(top)).parent.mkdir(parents=True, exist_ok=True)
+    saved = Path(version.directory, SAVED, version.name, f"{top.name}-{nonce()}")
+    for path in found:
+        (target := saved / (top.name if path == top else path.relative_to(top))).parent.mkdir(
+            parents=True, exist_ok=True
+        )
         shutil.move(path, target)
-    if added:
-        log.warning("the files that were added to %s are now in %s", version.path, saved)
+    if found:
+        log.warning("the files that were added to %s, or changed there, are now in %s", version.path, saved)
 
 
 def _drop_root_copies(store: Store, version: Version) -> None:

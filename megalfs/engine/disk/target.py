@@ -81,6 +81,13 @@ def in_the_way(target: Path) -> PolicyError:
     )
 
 
+def two_contents(target: Path) -> PolicyError:
+    """The error for a path that two TARGETs of one command need for different things."""
+    return PolicyError(
+        f"{str(target)!r} would get two different contents", hint="pull them to different places"
+    )
+
+
 def among_other_pulls(target: Path, step: Callable[[], T]) -> T:
     """Runs a step that may refuse or hash its target. Runs it again if the target changed meanwhile.
 

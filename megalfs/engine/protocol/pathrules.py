@@ -87,7 +87,7 @@ def paths_fault(paths: Iterable[str]) -> str | None:
 def paths_faults(paths: Iterable[str]) -> Iterator[str]:
     """Like `paths_fault`, but yields every reason."""
     # A directory's contents sort right after it. Listing all parents of deep paths would exhaust memory.
-    ordered = sorted((f"{_fold(path)}/", path) for path in paths)
+    ordered = sorted((f"{fold(path)}/", path) for path in paths)
     for (above, upper), (below, lower) in pairwise(ordered):
         if below.startswith(above):
             yield _describe_clash(upper, lower)
@@ -146,7 +146,8 @@ def _escape(char: str) -> str:
     return char.encode("unicode_escape").decode("ascii")
 
 
-def _fold(path: str) -> str:
+def fold(path: str) -> str:
+    """The same text for all paths that some file system takes for one."""
     if path.isascii():
         return path.lower()
     seen = "".join(char for char in path if char not in _WRITTEN)  # HFS+ skips them

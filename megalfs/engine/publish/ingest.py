@@ -31,7 +31,7 @@ from msgspec.structs import replace
 import megalfs_ext
 from megalfs.buffers import read_buffer
 from megalfs.engine.disk.files import check_regular, map_os_errors, write_atomic, write_new
-from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, settle
+from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, settle, stamp_of
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.store.blobs import HashedFile
 from megalfs.errors import CancelledByUserError, MegalfsError
@@ -123,18 +123,23 @@ def take_up(
     progress: Callable[[int], None] | None = None,
     coming: Callable[[Sequence[Oid]], None] | None = None,
     unrecorded: list[HashedFile] | None = None,
+    hashed: HashedFile | None = None,
 ) -> bool:
     """As `publish`, for a file that should hold `oid`. On a mismatch, records nothing and returns False.
 
     Args:
         coming: called with the blob before it is served.
         unrecorded: gets a small file instead of the store. A caller with many passes them to `Store.adopt_small`.
+        hashed: an earlier result, which counts while the file has its stamp.
     """
     known = store.at(path)
     if known is not None and known.oid == oid and known.manifests:
         return True
     try:
-        manifest, stamp = hash_path(path, None, progress)
+        if hashed is not None and hashed.stamp == stamp_of(path):
+            manifest, stamp = hashed.manifest, hashed.stamp
+        else:
+            manifest, stamp = hash_path(path, None, progress)
     except CancelledByUserError:
         raise
     except (MegalfsError, OSError):  # it is gone, is written to, or may not be read

@@ -20,6 +20,7 @@ from megalfs.engine.disk.mounts import hangs, real_unless_hanging
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.store.batches import batches
 from megalfs.engine.store.path_marks import move_marks, versions_note
+from megalfs.engine.store.pulled import PulledLog
 
 if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
@@ -133,6 +134,7 @@ def record_move(store: Store, old: Path, new: Path) -> None:
 
 def _move_files(store: Store, files: dict[Path, Oid], new_path: Callable[[Path], Path]) -> None:
     """The records keep their stamps. So a file that was copied to another disk is hashed again."""
+    PulledLog(store).move((old, new_path(old), oid) for old, oid in files.items())
     for batch in batches(files, files.__getitem__):
         with store.index.change():
             for old in batch:

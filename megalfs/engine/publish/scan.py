@@ -20,7 +20,7 @@ from megalfs.engine.disk.files import kind_of, map_os_errors
 from megalfs.engine.disk.foreign import is_client_folder
 from megalfs.engine.disk.nfs import refreshed
 from megalfs.engine.disk.stamp import Stamp
-from megalfs.engine.protocol.pathrules import escape_for_terminal, path_fault, paths_faults
+from megalfs.engine.protocol.pathrules import escape_for_terminal, is_set_aside, path_fault, paths_faults
 from megalfs.engine.publish.ignore import (
     IGNORE_NAME,
     IgnoreRule,
@@ -140,6 +140,8 @@ class _Scanner(Struct):
                 self.result.hub_notes.append(entry.path)
             elif rules and is_ignored(rules, name, is_directory=is_directory):
                 self.result.left_out[name + "/" * is_directory] = EXCLUDED
+            elif is_set_aside(last):
+                self.result.left_out[name + "/" * is_directory] = "set aside"
             elif self.unpublished and self._is_unpublished(entry):
                 self.result.left_out[name + "/" * is_directory] = "unpublished"
             elif (fault := path_fault(name)) is not None:

@@ -17,30 +17,31 @@ from msgspec.structs import replace
 
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
 from megalfs.engine.disk.files import map_os_errors, one_spelling, read_only_mode, real_path
-from megalfs.engine.disk.stamp import stamp_of
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.net.tasks import run_all
+from megalfs.engine.net.tasks import run_all, to_the_end
 from megalfs.engine.net.threads import StopSignal, in_daemon_thread, look_at
 from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault, work_tree_fault
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.protocol.tally import Snapshot, Tally
 from megalfs.engine.publish.ingest import publish_bytes
-from megalfs.engine.publish.moves import follow_move
 from megalfs.engine.publish.publish_tree import shard_notes
 from megalfs.engine.pull.at_once import FilesAtOnce
 from megalfs.engine.pull.blob.blob import Pull, joinable_pulls
+from megalfs.engine.pull.conflicts import Conflicts
 from megalfs.engine.pull.from_disk import FromDisk
 from megalfs.engine.pull.job import Job, Jobs, is_small, sum_snapshots
 from megalfs.engine.pull.lock import PullLock
 from megalfs.engine.pull.lost_origins import LostOrigins, without_origins
 from megalfs.engine.pull.name_lookup import Names, resolve
 from megalfs.engine.pull.options import PullOptions, SchemePull, scheme_of
+from megalfs.engine.pull.planning import Plan
 from megalfs.engine.pull.request import Located, PulledFile, PullRequest, PullSummary
 from megalfs.engine.pull.small.in_memory import FILE_BYTES_MAX, FILES_MIN
 from megalfs.engine.pull.small.small import SmallJobs
 from megalfs.engine.pull.targets import Wanted
-from megalfs.engine.store.path_marks import mark_pulled
+from megalfs.engine.store.path_marks import begun_versions
 from megalfs.engine.writing.journal import remove_left_behind
+from megalfs.engine.writing.originals import Originals
 from megalfs.engine.writing.tree_directory import TreeDirectory
 from megalfs.errors import (
     IntegrityError,
@@ -86,7 +87,21 @@ class PullSet:
         self._merged_sources: dict[Sources, Sources] = {}
         self._stop = StopSignal()
         self._beginning: SchemePull | None = None  # it reads small files, and has no jobs here yet
-        self._disk = FromDisk(node, options, self._stop)
+        self._originals = Originals(
+            node.store,
+            overwrites=options.force or bool(options.delete),
+            spares_published=options.spares_published or not options.force,
+            is_dry=options.is_dry,
+            progress=self._stop.go_on,
+        )
+        self._conflicts = Conflicts(
+            node.store,
+            self._originals,
+            self._stop,
+            keeps_links=node.settings.link == "sym",
+            unedited=options.unedited,
+        )
+        self._disk = FromDisk(node, options, self._stop, self._originals, self._conflicts)
         self._targets: Sequence[str] = ()
         self._notes: list[str] = []
         self._latest: PullRequest | None = None
@@ -100,45 +115,78 @@ class PullSet:
         """Pulls every target.
 
         Raises:
+            PolicyError: a path is in the way. No file was changed.
             MegalfsError: the error of a single file, or PartialError if some of several files failed.
         """
+        try:
+            await self._pull_all(targets, names)
+            self._raise_failures()
+        except MegalfsError as error:
+            error.removed = [] if self._options.is_dry else list(map(str, self._originals.removed))
+            raise
+
+    async def _pull_all(self, targets: Sequence[str], names: Names) -> None:
         self._targets = targets
         others = [target for target in targets if scheme_of(target, self._options.schemes) is None]
         try:
+            await self._stop.run(self._originals.pulled.begin)
             wanted = await self._resolve(others, names)
+            self._check_options(wanted, has_schemes=len(others) < len(targets))
             models = await self._look_up(each for each in targets if scheme_of(each, self._options.schemes))
             listed_at = self._node.now()
-            if (wanted or models) and self._options.unedited is None:  # a kept version has only one pull
+            # A kept version has only one pull.
+            if (wanted or models) and self._options.unedited is None and not self._options.is_dry:
                 await self._lock.acquire(*self._lock_key(wanted))
             if self._node.now() - listed_at > LISTING_S_MAX:
                 models = await self._look_up(text for text, _ in models)
             await self._stop.run(remove_left_behind, self._node.store.root)
-            await self._plan(wanted)
+            await self._plan(wanted, [pull for _, pull in models])
+            if self._options.is_dry:
+                return
             for text, pull in models:
                 await self._begin(text, pull)
             await self._run_all()
             for job in [
-                job for job in self._jobs if job.tree is None and await self._stop.run(_is_tree, job)
+                job for job in self._jobs if job.tree is None and await self._stop.run(_holds_tree, job)
             ]:
                 await self._unfold_late(job)
             for scheme_pull in self._scheme_pulls:
                 await self._stop.run(scheme_pull.finish)
             for each in self._trees:
-                if not any(job.error is not None for job in self._jobs if job.tree == each.oid):
-                    self._notes += await self._stop.run(each.finish)
-                paths = [entry.path for entry in each.tree.entries]
-                self._notes += await self._stop.run(shard_notes, each.path, paths)
+                if not any(job.error is not None for job in self._jobs if job.below is each.directory):
+                    self._notes += [] if self._is_incomplete else await self._stop.run(each.finish)
+                self._notes += await self._stop.run(shard_notes, each.path, each.files)
         finally:
             self._lock.close()
             self._opened.close()
-        self._raise_failures()
+            await to_the_end(asyncio.to_thread(self._originals.pulled.end))
+
+    @property
+    def _is_incomplete(self) -> bool:
+        """Whether removals must wait. A TARGET that has failed may be one more tree for the same directory."""
+        return bool(self._unknown or (self._options.delete and any(job.error for job in self._jobs)))
+
+    def _check_options(self, wanted: Sequence[Wanted], *, has_schemes: bool) -> None:
+        options, has_files = self._options, not all(map(self._is_tree, wanted))
+        if options.delete and (
+            has_schemes or has_files or options.dest is None or not (wanted or self._unknown)
+        ):
+            raise UsageError(
+                "--delete needs a tree and -o DEST", hint="give the link or the name of a published directory"
+            )
+        if options.is_dry and has_schemes:
+            raise UsageError("a dry run lists no files of a model")
+        if options.selects is not None and has_files:
+            log.warning(
+                "--include and --exclude do not apply to a single file, or to pointer files outside a work tree"
+            )
 
     def _lock_key(self, wanted: Sequence[Wanted]) -> tuple[Path, str]:
         """The destination, and what makes pulls equal. A pull with other sources or limits may be much faster."""
         options, settings = self._options, self._node.settings
         place, sources = self._cwd / (options.dest or ""), options.sources | settings.sources
         what: list[object] = [*self._targets, sources.peers, sources.trackers, sources.origins]
-        what += [options.force, options.wait_peers_s, settings.limit_down]
+        what += [options.force, options.delete, options.selects, options.wait_peers_s, settings.limit_down]
         for own_place, key in (scheme.lock_key(self._targets) for scheme in options.schemes):
             what.append(key)
             if options.dest is None and own_place is not None:
@@ -231,45 +279,65 @@ class PullSet:
         partial.files = [job.facts() for job in self._jobs if job.error is None]
         raise partial
 
-    async def _plan(self, wanted: Sequence[Wanted]) -> None:
-        """Creates the jobs. A tree is pulled first, and expanded into its files."""
+    async def _plan(self, wanted: Sequence[Wanted], scheme_pulls: Sequence[SchemePull] = ()) -> None:
+        """Creates the jobs, unless any has a conflict. A tree is pulled first, and expanded into its files."""
         dest = self._options.dest
         is_directory = dest is not None and (
             self._options.is_dest_directory or await self._stop.run((self._cwd / dest).is_dir)
         )
-        if dest is not None and not is_directory and len(wanted) > 1:
+        is_one = len(wanted) <= 1 or await self._stop.run(self._merges_in_dest, wanted)
+        if self._options.delete and len({each.name for each in wanted}) > 1:
+            raise UsageError("--delete needs one tree, or trees of one name")
+        if dest is not None and not is_directory and not is_one:
             raise UsageError(
                 f"-o {str(dest)!r} is not a directory, and there are {len(wanted)} files to pull"
             )
+        plan = self._opened.enter_context(
+            closing(Plan(self._node, self._options, self._originals, self._conflicts))
+        )
         for each in wanted:
             if each.note is not None:
                 self._notes.append(each.note)
-            if each.kind == "tree" or (each.target is None and self._is_known_tree(each.oid)):
-                # DEST is the tree's directory whether or not it exists, so a killed run cannot change its meaning.
-                directory = await self._stop.run(self._target, each, dest, is_directory=len(wanted) > 1)
-                try:
-                    await self._unfold(each, directory)
-                except MegalfsError as error:
-                    self._unknown.append((each.name, error))
+            if not self._is_tree(each):
+                typed = self._target(each, dest, is_directory=is_directory)
+                plan.add_file(each, one_spelling(typed) if is_directory else typed, typed)
                 continue
-            target = typed = self._target(each, dest, is_directory=is_directory)
-            if is_directory:
-                target = one_spelling(typed)
-            if not target.parent.is_dir():
-                with map_os_errors(f"cannot make the directory {str(target.parent)!r}"):
-                    target.parent.mkdir(parents=True, exist_ok=True)
-            if each.target is None and os.path.lexists(target):
-                await self._stop.run(follow_move, self._node.store, target)
-            is_named = each.target is None or len(wanted) == 1  # not each of a thousand pointer files
-            if is_named and not self._node.store.holds(each.oid, at=target):
-                mark_pulled(self._node.store.root, target, each.oid)
-            # A killed pull must not leave an executable pointer's file without its mode.
-            is_executable = (target == each.target and os.access(target, os.X_OK)) or None
-            is_pointer = each.target is not None and (
-                target == each.target or one_spelling(target) == one_spelling(each.target)
-            )
-            job = Job(each, target, is_pointer, is_executable, typed=typed, planned=stamp_of(target))
-            self._jobs.extend([job])
+            # DEST is the tree's directory whether or not it exists, so a killed run cannot change its meaning.
+            directory = await self._stop.run(self._target, each, dest, is_directory=not is_one)
+            try:
+                plan.add_tree(each, directory, await self._load_tree(each, directory))
+            except MegalfsError as error:
+                self._unknown.append((each.name, error))
+        await self._stop.run(plan.check, self._disk, scheme_pulls)
+        if self._options.is_dry:
+            await self._stop.run(plan.rehearse, removes=not self._unknown)
+            return
+        self._jobs.extend(await self._stop.run(plan.begin_files))
+        for holder in plan.directories:
+            try:
+                for oid, tree in holder.trees.items():
+                    await self._stop.run(self._restrict, oid, tree)
+                if self._options.admit is not None:
+                    await self._options.admit({entry.oid: entry.size for entry in holder.files.values()})
+                self._jobs.extend(await self._stop.run(plan.begin_tree, holder))  # all of them or none
+                self._trees.append(holder)
+            except MegalfsError as error:
+                self._unknown.append((holder.typed.name, error))
+
+    def _merges_in_dest(self, wanted: Sequence[Wanted]) -> bool:
+        """Whether DEST itself is the directory of several trees. Like files, they go into one that exists. Blocks."""
+        options = self._options
+        if (
+            options.dest is None
+            or len({each.name for each in wanted}) > 1
+            or not all(map(self._is_tree, wanted))
+        ):
+            return False
+        dest = real_path(self._cwd / options.dest)
+        if os.path.isdir(dest / wanted[0].name):  # noqa: PTH112 - never raises
+            return False
+        is_ours = not os.path.lexists(dest) or bool(begun_versions(self._node.store.root, dest))
+        return bool(options.delete) or (is_ours and not options.is_dest_directory)
 
     def _target(self, wanted: Wanted, dest: Path | None, *, is_directory: bool) -> Path:
         if wanted.target is not None and dest is None:
@@ -305,59 +373,32 @@ class PullSet:
                     error.hint = "a web server has only a directory's files; name a peer that has their list"
                 raise
 
-    async def _unfold(self, wanted: Wanted, directory: Path) -> None:
-        """Makes a job for each file of a tree."""
+    async def _load_tree(self, wanted: Wanted, directory: Path) -> Tree:
         store = self._node.store
         async with self._node.swarms.turn(wanted.oid):
             await self._pull_tree(wanted)
         tree = await self._stop.run(
             lambda: Tree.decode(store.read_bytes(wanted.oid, bytes_max=TREE_BYTES_MAX))
         )
+        if len({(each.oid, each.size) for each in tree.entries}) > len({each.oid for each in tree.entries}):
+            raise IntegrityError(f"the tree {wanted.name} lists one blob with two sizes")
+        selects = self._options.selects
+        paths = [entry.path for entry in tree.entries if selects is None or selects(entry.path)]
+        if selects is not None and not paths:
+            raise NotFoundError(f"--include and --exclude select no file of {wanted.name}")
         is_work_tree = await self._stop.run(_is_in_work_tree, directory.absolute())
-        await self._stop.run(self._restrict, wanted.oid, tree)
-        for entry in tree.entries:
-            fault = work_tree_fault(entry.path) if is_work_tree else None
-            if fault is not None:
-                raise PolicyError(f"the tree {wanted.name} is refused in a git work tree: {fault}")
-        if self._options.admit is not None:
-            await self._options.admit({entry.oid: entry.size for entry in tree.entries})
-        holder = self._opened.enter_context(
-            closing(await self._stop.run(TreeDirectory, store, directory, wanted.name, wanted.oid, tree))
-        )
-        await self._stop.run(holder.begin, may_mix=self._options.force, found=self._node.found)
-        sources = replace(wanted.sources, origins=tuple(filter(_is_template, wanted.sources.origins)))
-        jobs, is_link = [], holder.path != directory
-        for entry, target in zip(tree.entries, await self._stop.run(holder.make_targets), strict=True):
-            each = Wanted(
-                oid=entry.oid,
-                name=target.name,
-                in_tree=entry.path,
-                size=entry.size,
-                sources=sources,
-            )
-            jobs.append(
-                Job(
-                    each,
-                    target,
-                    is_pointer=False,
-                    is_executable=entry.is_executable,
-                    tree=wanted.oid,
-                    below=holder.directory,
-                    typed=directory / entry.path if is_link else None,
-                )
-            )
-        if store.index.directory_at(directory) != wanted.oid:
-            mark_pulled(store.root, holder.path, wanted.oid)
-        await self._stop.run(store.record_directory, wanted.oid, directory)
-        self._jobs.extend(jobs)  # all of them or none
-        self._trees.append(holder)
+        for fault in filter(None, map(work_tree_fault, paths)) if is_work_tree else ():
+            self._conflicts.add(PolicyError(f"the tree {wanted.name} is refused in a git work tree: {fault}"))
+        return tree
 
     def _keep_tree(self, oid: Oid) -> None:
         """Copies a tree blob from another file into the root. Blocks."""
         publish_bytes(self._node.store, self._node.store.read_bytes(oid, bytes_max=TREE_BYTES_MAX))
 
-    def _is_known_tree(self, oid: Oid) -> bool:
-        blob = self._node.store.find(oid)
+    def _is_tree(self, wanted: Wanted) -> bool:
+        if wanted.kind == "tree" or wanted.target is not None:
+            return wanted.kind == "tree"
+        blob = self._node.store.find(wanted.oid)
         return blob is not None and bool(blob.directories)
 
     async def _unfold_late(self, job: Job) -> None:
@@ -366,6 +407,8 @@ class PullSet:
 
         def take_away() -> None:
             self._keep_tree(oid)
+            if not self._originals.is_pulled(job.target):
+                return
             with map_os_errors(f"cannot replace {str(job.target)!r} by a directory"):
                 job.target.unlink()
             store.drop_place(oid, job.target.absolute())
@@ -383,7 +426,7 @@ class PullSet:
         for text in targets:
             scheme = scheme_of(text, self._options.schemes)
             assert scheme is not None
-            pull = scheme.open(self._node, self._options, text, self._cwd)
+            pull = scheme.open(self._node, self._options, text, self._cwd, self._originals)
             try:
                 await in_daemon_thread(pull.look_up)
                 listed.append((text, pull))
@@ -411,7 +454,7 @@ class PullSet:
 
     async def _run_small(self, jobs: Sequence[Job]) -> None:
         """Pulls small files in bulk. Files that no peer sends that way are pulled one by one."""
-        self._small = SmallJobs(self._node, self._disk, self._request_of, self._may_replace)
+        self._small = SmallJobs(self._node, self._disk, self._request_of, self._disk.make_way)
         try:
             left = await self._small.run(jobs, self._options.contents)
             firsts: dict[Oid, Job] = {}
@@ -491,13 +534,10 @@ class PullSet:
         self._node.swarms.make_rng().shuffle(short)
         return list(dict.fromkeys([*short, *jobs]))
 
-    def _may_replace(self, job: Job) -> bool:
-        return job.is_expendable or self._options.force or self._node.store.may_replace(job.target)
-
     def _request_of(self, job: Job) -> PullRequest:
         is_executable = job.is_executable is True
         request = self._request(
-            job.wanted, job.target, may_replace=partial(self._may_replace, job), is_executable=is_executable
+            job.wanted, job.target, may_replace=partial(self._disk.make_way, job), is_executable=is_executable
         )
         # Thousands of small files may be lost together, and each would wait in turn.
         return replace(request, below=job.below, waits=not (self._has_waited_in_vain and is_small(job)))
@@ -579,6 +619,9 @@ class PullSet:
         return PullSummary(
             files=[PulledFile(job.wanted.oid, job.path, job.size) for job in self._jobs],
             tally=self.tally(),
+            removed=self._originals.removed,
+            set_aside=self._originals.set_aside,
+            replaced=self._originals.replaced,
             seconds=seconds,
             notes=[
                 *self._notes,
@@ -592,7 +635,7 @@ def _is_in_work_tree(directory: Path) -> bool:
     return any((each / ".git").exists() for each in (directory, *directory.parents))
 
 
-def _is_tree(job: Job) -> bool:
+def _holds_tree(job: Job) -> bool:
     """Whether the blob pulled for a bare oid is a tree. Blocks."""
     is_bare = job.wanted.name == str(job.wanted.oid) and job.tree is None and not job.is_pointer
     if job.final is None or not is_bare or job.size > TREE_BYTES_MAX:
@@ -600,11 +643,6 @@ def _is_tree(job: Job) -> bool:
     with suppress(MegalfsError, OSError):
         return bool(Tree.decode(job.target.read_bytes()).entries)
     return False
-
-
-def _is_template(origin: str) -> bool:
-    """Whether an origin is a URL template for many files, rather than the URL of one file."""
-    return "{" in origin or origin.endswith("/")
 
 
 def _is_web_directory(origin: str) -> bool:

@@ -6,7 +6,7 @@ import os
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,7 +18,9 @@ from megalfs.engine.disk.stamp import ChangedError, Stamp, stamp_of
 from megalfs.engine.disk.target import TRIES_MAX, among_other_pulls, check_target, held_target, in_the_way
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.threads import StopSignal
+from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.publish.ingest import take_up
+from megalfs.engine.pull.conflicts import Conflicts, is_kept_link
 from megalfs.engine.pull.job import Job, is_small
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.batches import BLOBS_MAX
@@ -26,17 +28,27 @@ from megalfs.engine.store.holdings import is_published_here
 from megalfs.engine.store.index import Place
 from megalfs.engine.store.path_marks import is_found, note_creating, note_found, note_writing
 from megalfs.engine.writing.link_file import has_modes, is_own_link, link_file
-from megalfs.errors import MegalfsError, NotFoundError, PolicyError, StoreError
+from megalfs.errors import IntegrityError, MegalfsError, NotFoundError, PolicyError, StoreError
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.pull.small.local_group import LocalGroup
+    from megalfs.engine.writing.originals import Originals
 
 
 class FromDisk:
     """Serves the jobs of one command. Methods block."""
 
-    def __init__(self, node: PeerNode, options: PullOptions, stop: StopSignal) -> None:
+    def __init__(
+        self,
+        node: PeerNode,
+        options: PullOptions,
+        stop: StopSignal,
+        originals: Originals,
+        conflicts: Conflicts,
+    ) -> None:
+        self._originals = originals
+        self._conflicts = conflicts
         self._node = node
         self._options = options
         self.stop = stop
@@ -44,25 +56,26 @@ class FromDisk:
         self._has_modes: dict[int, bool] = {}  # by device
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
 
-    def keep_unchanged(self, jobs: Sequence[Job]) -> list[Job]:
-        """Finishes the files of trees that have their recorded stamps and the right mode. Returns the other jobs.
+    def keep_unchanged(self, jobs: Sequence[Job]) -> None:
+        """Finishes the files of trees that have their recorded stamps and the right mode.
 
         This replaces `settle` for most files of a repeated pull, and takes no write lock.
         """
         index = self._node.store.index
-        is_recorded = cache(index.has_below)
-        known = [job for job in jobs if job.below is not None and is_recorded(job.below.path)]
-        for start in range(0, len(known), BLOBS_MAX):
+        for start in range(0, len(jobs), BLOBS_MAX):
             self.stop.go_on()
-            by_path = {os.fsencode(job.target): job for job in known[start : start + BLOBS_MAX]}
+            by_path = {os.fsencode(job.target): job for job in jobs[start : start + BLOBS_MAX]}
             for path, oid, stamp in index.good_files(list(by_path)):
                 job = by_path[path]
                 with suppress(OSError):
                     found = refreshed(job.target, os.lstat(path))
                     has_mode = job.is_executable == bool(found.st_mode & stat.S_IXUSR)
-                    if oid == job.wanted.oid and has_mode and Stamp.of(found) == stamp:
+                    if (
+                        (oid, stamp.size) == (job.wanted.oid, job.wanted.size)
+                        and has_mode
+                        and Stamp.of(found) == stamp
+                    ):
                         job.done(stamp.size)
-        return [job for job in jobs if not job.is_settled]
 
     def prepare_missing(self, jobs: Sequence[Job]) -> list[Job]:
         """Notes that the absent targets of unknown blobs will be written. Returns the other jobs, which need `settle`.
@@ -82,6 +95,7 @@ class FromDisk:
             unknown -= models.among(unknown)
         lacking = {job: place for job, place in places.items() if job.wanted.oid in unknown}
         note_creating(store.root, lacking.values())
+        self._originals.pulled.expect([(job.target, job.wanted.oid) for job in lacking], are_absent=True)
         for job in lacking:
             if job.on_write is not None:
                 job.on_write()
@@ -97,6 +111,10 @@ class FromDisk:
         except MegalfsError as error:
             job.error = error
         return True
+
+    def make_way(self, job: Job) -> bool:
+        """Whether a job's complete file may replace what is at its target. It may set that aside."""
+        return job.is_expendable or self._originals.make_way(job.target, job.wanted.oid, job.below)
 
     def _is_here(self, job: Job, group: LocalGroup | None) -> bool:
         """Whether the target needs no network: it is already correct, or the blob is elsewhere on this disk."""
@@ -146,20 +164,17 @@ class FromDisk:
     def _keep_or_replace(self, job: Job, group: LocalGroup | None) -> bool:
         """As `_is_here`, for a target that is a regular file."""
         store, target, oid = self._node.store, job.target, job.wanted.oid
-        if (recorded := store.oid_at(target)) == oid:
+        if store.oid_at(target) == oid:
             return self._found_here(job, target.stat().st_size)
-        fits = job.wanted.size in {None, target.stat().st_size}
-        may_replace = (job.is_expendable and not fits) or store.may_replace(target)
-        if fits and may_replace and recorded is None and store.oid_at(target) == oid:  # it was only touched
-            return self._found_here(job, target.stat().st_size)
-        if fits and not may_replace and self._holds(job, group):
-            return self._found_here(job, target.stat().st_size)
-        if may_replace or job.is_expendable or self._options.force:
+        if job.wanted.size in {None, target.stat().st_size}:
+            known = None if target in self._conflicts.equal else self._originals.blob_at(target)
+            is_touched = known == oid and store.oid_at(target) == oid
+            if is_touched or (known in {None, oid} and self._holds(job, group)):
+                return self._found_here(job, target.stat().st_size)
+        if job.is_expendable or self._originals.may_replace(target):
             self._note_writing(job)
             return self._link_from_disk(job, group, stands=True)
-        unedited = self._options.unedited
-        is_kept_link = unedited is not None and target.is_relative_to(unedited) and target.stat().st_nlink > 1
-        if not is_kept_link:
+        if not is_kept_link(target, self._options.unedited):
             raise in_the_way(target)
         with map_os_errors(f"cannot replace {str(target)!r}"):
             target.unlink()  # the file was edited through its other hard link, which keeps the edit
@@ -167,6 +182,7 @@ class FromDisk:
 
     def _note_writing(self, job: Job) -> None:
         note_writing(self._node.store.root, job.target)
+        self._originals.pulled.expect([(job.target, job.wanted.oid)])
         if job.on_write is not None:
             job.on_write()
 
@@ -202,6 +218,7 @@ class FromDisk:
                 return False
         with store.open(oid, may_wait=False) as opened:
             source, size = opened.path, opened.size
+        _check_size(job, size)
         if store.oid_at(target) == oid:  # another pull has just finished it
             return self._found_here(job, size)
         # A file outside the root may be edited, so it must not share an inode with a published file.
@@ -229,7 +246,7 @@ class FromDisk:
                 place,
                 mode=mode,
                 to_work_tree=not (is_ours or is_cached),
-                replace=stands,
+                replace=stands and partial(self.make_way, job),
                 stamp=opened.stamp,
                 durable=self._node.settings.durable,
                 syncs_name=group is None,
@@ -337,6 +354,8 @@ class FromDisk:
             if found.st_nlink > 1:  # the other hard links keep their mode
                 if not _needs_own_mode(job, place):
                     return
+                if self._originals.is_pulled(target):
+                    self._originals.pulled.expect([(target, job.wanted.oid)])
                 durable, go_on = self._node.settings.durable, self.stop.go_on
                 link_file(
                     place,
@@ -364,12 +383,28 @@ class FromDisk:
         unrecorded = None
         if group is not None and oid in group.unknown and not _needs_own_mode(job, job.target):
             unrecorded = group.unrecorded
-        return take_up(store, job.target, oid, progress=self.stop.go_on, coming=coming, unrecorded=unrecorded)
+        return take_up(
+            store,
+            job.target,
+            oid,
+            progress=self.stop.go_on,
+            coming=coming,
+            unrecorded=unrecorded,
+            hashed=self._conflicts.equal.pop(job.target, None),
+        )
 
     @staticmethod
     def _found_here(job: Job, size: int) -> bool:
+        _check_size(job, size)
         job.done(size)
         return True
+
+
+def _check_size(job: Job, size: int) -> None:
+    """Refuses a tree whose size for a file is not that of the blob on this disk."""
+    if job.tree is not None and job.wanted.size != size:
+        shown = escape_for_terminal(job.wanted.in_tree)
+        raise IntegrityError(f"the tree says that '{shown}' has {job.wanted.size} bytes, but it has {size}")
 
 
 def _names_in(directory: str) -> set[str] | None:

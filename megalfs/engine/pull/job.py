@@ -214,12 +214,14 @@ def small_job(
     is_right: Callable[[bytes], bool],
     *,
     may_replace: Callable[[], bool],
+    on_write: Callable[[Oid], None] = lambda _: None,
     durable: bool = True,
 ) -> Job:
     """Writes a small file immediately, unless the target already has the right content. Blocks.
 
     Args:
         read: returns the content, and counts it by source.
+        on_write: called right before the file is written. It may set the target aside.
 
     Raises:
         PolicyError: the target has other content, and may not be replaced.
@@ -238,6 +240,7 @@ def small_job(
         content, tally = read_once()
         if stamp_of(target) != before:  # another pull was faster, and has recorded its file
             raise in_the_way(target)
+        on_write(Oid(sha256(content).digest()))
         with map_os_errors(f"cannot write {str(target)!r}"):
             if stands:
                 write_atomic(target, content, mode=0o644, durable=durable)

@@ -32,6 +32,8 @@ from megalfs.engine.protocol.sources import Sources, place_of
 from megalfs.engine.pull.blob.offers import not_listed
 from megalfs.engine.pull.targets import Wanted, file_there, files_below, find_short, read_target
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.holdings import hash_again
+from megalfs.engine.store.pulled import PulledLog
 from megalfs.engine.store.root import Root
 from megalfs.engine.swarm.asking import BUCKET_S, ask_all, lookups_of
 from megalfs.engine.swarm.peers import OverdueError, Peers
@@ -79,7 +81,7 @@ async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[
     """Resolves one TARGET to blobs. The result is empty for a directory that is already up to date.
 
     A name means the published blob even if a file or directory of that name exists, since the user wants to update it.
-    Only a path that is not a known name can count as the result of an earlier pull of pointer files.
+    But a path at which a pull has replaced pointer files is no name.
 
     Raises:
         UsageError: the text has none of the five forms of a TARGET.
@@ -92,6 +94,8 @@ async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[
         return (await asyncio.to_thread(file_there, target.path, store),)
     if target.kind != "name":
         return target.wanted
+    if await asyncio.to_thread(PulledLog(store).was_pointer, target.path):
+        return await asyncio.to_thread(_former_pointer, target.path, store)
     is_known = bool(await asyncio.to_thread(store.names, text))
     if not is_known:
         short = await asyncio.to_thread(find_short, store, text) or await _short_elsewhere(text, names)
@@ -104,6 +108,15 @@ async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[
         if here is None:
             raise
         return here
+
+
+def _former_pointer(path: Path, store: Store) -> tuple[Wanted, ...]:
+    """The blob of a file that has replaced a pointer. A directory needs no work."""
+    if path.is_dir():
+        return ()
+    if store.oid_at(path) is None:
+        hash_again(store, path)
+    return (file_there(path, store),)
 
 
 def _pulled_to(path: Path, store: Store) -> tuple[Wanted, ...] | None:

@@ -22,14 +22,21 @@ if TYPE_CHECKING:
     from megalfs.engine.net.threads import StopSignal
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.protocol.tally import Snapshot
+    from megalfs.engine.pull.conflicts import Conflicts
     from megalfs.engine.pull.job import Job
     from megalfs.engine.pull.request import Located
+    from megalfs.engine.writing.originals import Originals
 
 
 class PullOptions(Struct, frozen=True, kw_only=True):
     """The options of a pull command, apart from its targets.
 
     Attributes:
+        force: replace originals; see `engine/writing/originals.py`.
+        spares_published: `force` does not include published originals.
+        delete: True makes the directory of a tree equal to it. False removes no file.
+        selects: whether a path of a tree is pulled. Other paths are never removed either.
+        is_dry: only find what would be removed, replaced or set aside. It fetches trees, but none of their files.
         unedited: a directory whose files are never edited, so identical files in it may share an inode.
         schemes: the kinds of TARGET that integrations add.
         admit: called with a tree's blobs and their sizes before any is fetched. May raise SpaceError.
@@ -42,6 +49,10 @@ class PullOptions(Struct, frozen=True, kw_only=True):
     sources: Sources = field(default_factory=Sources)
     located: Mapping[Oid, Located] = field(default_factory=dict)
     force: bool = False
+    spares_published: bool = False
+    delete: bool | None = None
+    selects: Callable[[str], bool] | None = None
+    is_dry: bool = False
     wait_peers_s: float = WAIT_PEERS_S
     wait_lost_s: float = WAIT_LOST_S
     linger_s: float = 0.0
@@ -63,6 +74,9 @@ class SchemePull(Protocol):
 
     def look_up(self) -> None:
         """Lists the files. A pull that has waited long for its lock opens the TARGET again."""
+
+    def check(self, conflicts: Conflicts, *, is_alone: bool) -> None:
+        """Reports the files that are in the way, and writes none. It claims its paths unless it `is_alone`."""
 
     def begin(self) -> list[Job]:
         """Makes a job for each file. It may finish some of them itself."""
@@ -89,8 +103,13 @@ class Scheme(Protocol):
     def lock_key(self, targets: Sequence[str]) -> tuple[Path | None, object]:
         """The directory that all these TARGETs go to without `-o`, if it has one; and what makes pulls equal."""
 
-    def open(self, node: PeerNode, options: PullOptions, target: str, cwd: Path) -> SchemePull:
-        """Raises UsageError for a malformed TARGET."""
+    def own_directories(self, node: PeerNode) -> Mapping[Path, str]:
+        """The directories that `--delete` refuses, each with a few words that say what it is."""
+
+    def open(
+        self, node: PeerNode, options: PullOptions, target: str, cwd: Path, originals: Originals
+    ) -> SchemePull:
+        """Raises UsageError for a malformed TARGET. The pull asks `originals` before it replaces or removes a file."""
 
 
 def scheme_of(target: str, schemes: Iterable[Scheme]) -> Scheme | None:

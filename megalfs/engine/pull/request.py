@@ -51,16 +51,25 @@ class PulledFile(Struct, frozen=True):
 
 
 class PullSummary(Struct, frozen=True):
-    """What a command did."""
+    """What a command did, or what a dry run would do.
+
+    Attributes:
+        removed: the files that are gone now.
+        set_aside: the new path of each original that was in the way, by its old one.
+        replaced: in a dry run, the originals that `force` or `delete` would overwrite.
+    """
 
     files: list[PulledFile]
     tally: Tally
     seconds: float
     notes: list[str] = field(default_factory=list)
+    removed: list[Path] = field(default_factory=list)
+    set_aside: dict[Path, Path] = field(default_factory=dict)
+    replaced: list[Path] = field(default_factory=list)
 
 
 class PullRequest(Struct, frozen=True, kw_only=True):
-    """One blob and its target. At the end, `may_replace` decides whether an existing file may be replaced."""
+    """One blob and its target. At the end, `may_replace` decides about an existing file, and may move it."""
 
     oid: Oid
     target: Path

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct, field
 
 from megalfs.engine.disk.files import exists, one_spelling
+from megalfs.engine.disk.stamp import Stamp, stamp_of
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.formats.pointer import POINTER_BYTES_MAX, Pointer, pointer_damage
 from megalfs.engine.protocol.link import HF_SCHEME, LINK_SCHEME, Kind, Link, parse_http_url
@@ -58,6 +59,7 @@ class Wanted(Struct, frozen=True, kw_only=True):
     located: Located | None = None
     is_secret: bool = False  # of a gated or private model
     note: str | None = None
+    stamp: Stamp | None = None  # of the pointer file, when it was read
 
 
 class Target(Struct, frozen=True):
@@ -180,7 +182,7 @@ def _wanted_by(pointer: Pointer, path: Path) -> Wanted:
             f"{str(path)!r} needs the git-lfs extension {pointer.extensions[0]!r}",
             hint="in its work tree, without -o: megalfs pull .",
         )
-    return Wanted(oid=pointer.oid, size=pointer.size, name=path.name, target=path)
+    return Wanted(oid=pointer.oid, size=pointer.size, name=path.name, target=path, stamp=stamp_of(path))
 
 
 def _pointers_below(directory: Path) -> Iterator[Wanted]:

@@ -26,6 +26,8 @@ def borrow_records(source: Root, target: Root) -> None:
     with suppress(OSError):
         with suppress(FileNotFoundError):
             shutil.copyfile(source.host / REPOS_NAME, target.host / REPOS_NAME)
+        for log in source.host.glob("pulled-*.log"):  # see pulled.py
+            shutil.copyfile(log, target.host / log.name)
         for old, new in (
             (source.manifests, target.manifests),
             (source.places, target.places),

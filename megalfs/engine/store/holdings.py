@@ -22,6 +22,8 @@ from megalfs.engine.store.state import FileState, place_state
 from megalfs.errors import MegalfsError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.store.foreign import ForeignOwner
     from megalfs.engine.store.index import Blob, Place
@@ -119,6 +121,14 @@ def tree_of(store: Store, blob: Blob) -> Tree | None:
     with suppress(MegalfsError):
         return Tree.decode(store.read_bytes(blob.oid, bytes_max=TREE_BYTES_MAX))
     return None
+
+
+def hash_again(store: Store, path: Path, progress: Callable[[int], None] | None = None) -> Oid | None:
+    """The recorded blob of a file that was touched since, if the file still holds it. Updates the record."""
+    found = store.index.place_at(path.absolute())
+    blob = store.index.blob(found[0], only=path.absolute()) if found is not None else None
+    checks = [] if blob is None else list(store.verify_all([blob], progress=progress))
+    return next((oid for oid, _, is_good in checks if is_good), None)
 
 
 def is_published_here(store: Store, oid: Oid) -> bool:

@@ -30,6 +30,7 @@ from megalfs.hub.core.values import HfFile, is_sha1
 
 if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.writing.originals import Originals
 
 NOTES = ".cache/huggingface/megalfs"
 _NOTE = re.compile(r"([0-9]+)-([0-9a-f]{40}|(?:git)?[0-9a-f]{64})-[0-9a-f]+\Z")
@@ -94,7 +95,7 @@ class HfDirectory:
         targets = ((self.path / file.path, file.oid) for file in files if file.oid is not None)
         remove_overtaken(targets, self._store.root.owner())
 
-    def remove_dropped(self, paths: Collection[str]) -> None:
+    def remove_dropped(self, paths: Collection[str], originals: Originals) -> None:
         """Removes the unedited files that this selection wrote, unless the new version has their paths."""
         dropped = sorted(_noted_paths(self.path).difference(paths))
         notes = [
@@ -103,18 +104,16 @@ class HfDirectory:
         self._remove_partials(file for _, file in notes)
         for name, file in notes:
             with suppress(OSError, MegalfsError):
-                self._remove(file)
+                self._remove(file, originals)
                 self._remove_empty(f"{NOTES}/{file.path}/{name}")
 
-    def _remove(self, file: HfFile) -> None:
+    def _remove(self, file: HfFile, originals: Originals) -> None:
         place, store = self.path / file.path, self._store
-        if is_own_link(store, place) or self._is_there(file):
-            with closing(Directory(self.path)) as directory:
-                directory.remove(place, os.unlink)
-        elif not is_gone(place):  # a killed pull, or the user, may have removed it and left its record
+        # A killed pull, or the user, may have removed it and left its record.
+        if not (is_own_link(store, place) or self._is_there(file) or is_gone(place)):
             return
-        if (known := store.index.place_at(place)) is not None:
-            store.drop_place(known[0], place)
+        with closing(Directory(self.path)) as directory:
+            originals.remove_noted(directory, place)
         self._remove_empty(file.path.rpartition("/")[0])
 
     def _remove_empty(self, folder: str) -> None:

@@ -28,6 +28,7 @@ from megalfs.hub.core.excerpt import Excerpt
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.pull.blob.ranges import Ranges
+    from megalfs.engine.writing.originals import Originals
 
 
 class ExcerptPull:
@@ -40,13 +41,12 @@ class ExcerptPull:
         excerpt: Excerpt,
         target: Path,
         *,
-        is_forced: bool,
+        originals: Originals,
         is_private: bool,
         named: Callable[[Oid], None],
     ) -> None:
         """
         Args:
-            is_forced: any file at the target may be replaced.
             is_private: only this user's own nodes may read the file.
             named: called with the oid of the new file.
         """
@@ -56,7 +56,7 @@ class ExcerptPull:
         self._ranges = ranges
         self._excerpt = excerpt
         self._target = target
-        self._is_forced = is_forced
+        self._originals = originals
         self._is_private = is_private
         self._named = named
         self._written = 0
@@ -100,7 +100,7 @@ class ExcerptPull:
             self._ranges.tally.bytes_reused = excerpt.size
             remove_overtaken([(target, name)], store.root.owner())
             return
-        if not self._may_replace() and not self._looks_equal():
+        if not self._originals.may_replace(target) and not self._looks_equal():
             raise in_the_way(target)
         note_writing(store.root, target)
         tally = self._ranges.tally  # the search for the header has read more than the new file gets of it
@@ -141,16 +141,13 @@ class ExcerptPull:
             return os.fstat(file.fileno()).st_size == self._excerpt.size and file.read(len(header)) == header
         return False
 
-    def _may_replace(self) -> bool:
-        target = self._target
-        return not check_target(target) or self._is_forced or self._node.store.may_replace(target)
-
     def _give_name(self, partial: Partial, oid: Oid) -> Stamp:
         """Renames the finished file to its target; an identical file from another pull stays there."""
         # Asked first, since another pull may put its file there at any time.
-        may_replace = check_target(self._target) and self._may_replace()
+        may_replace = check_target(self._target) and self._originals.may_replace(self._target)
         found = stamp_holding(self._target, oid, size=self._excerpt.size, progress=self._stop.go_on)
         if found is None:
+            self._originals.prepare_write(self._target, oid)
             return partial.commit(replace=may_replace, durable=self._node.settings.durable)
         partial.discard()
         return found

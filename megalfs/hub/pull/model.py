@@ -20,14 +20,14 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from megalfs.engine.disk.claim import remove_overtaken
-from megalfs.engine.disk.files import drop_link, exists, is_folder, map_os_errors, real_path
+from megalfs.engine.disk.files import drop_link, exists, is_folder, kind_of, map_os_errors, real_path
 from megalfs.engine.disk.foreign import is_in_cache
 from megalfs.engine.disk.key_log import key_log
 from megalfs.engine.disk.stamp import ChangedError, stamp_of
-from megalfs.engine.disk.target import TRIES_MAX, make_parent
+from megalfs.engine.disk.target import TRIES_MAX, among_other_pulls, in_the_way, make_parent
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.threads import StopSignal, each_in_daemon_thread
-from megalfs.engine.protocol.pathrules import escape_for_terminal, work_tree_fault
+from megalfs.engine.protocol.pathrules import escape_for_terminal, parents_of, work_tree_fault
 from megalfs.engine.protocol.places import is_loopback
 from megalfs.engine.publish.ingest import publish_many, take_up
 from megalfs.engine.publish.moves import follow_move
@@ -48,6 +48,7 @@ from megalfs.hub.cache.found import is_users_blob
 from megalfs.hub.cache.lists import record_list, recorded_list
 from megalfs.hub.cache.notes import is_local_download
 from megalfs.hub.cache.unsynced import marked_in, recover
+from megalfs.hub.core.model_files import WEIGHTS
 from megalfs.hub.core.values import CachedCommit, HfFile, is_commit, is_provisional, xet_only_error
 from megalfs.hub.others import ALONE, Others, found_models
 from megalfs.hub.pull.lookup import HfLookup
@@ -58,7 +59,9 @@ from megalfs.hub.wanted import WantedFile, are_many
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.protocol.tally import Snapshot, Tally
+    from megalfs.engine.pull.conflicts import Conflicts
     from megalfs.engine.pull.options import PullOptions
+    from megalfs.engine.writing.originals import Originals
     from megalfs.hub.core.excerpt import Share
     from megalfs.hub.core.values import Commit
     from megalfs.hub.pull.target import HfListing, HfTarget
@@ -80,6 +83,7 @@ class HfPull:
         directory: Path | None,
         access: HfAccess,
         share: Share,
+        originals: Originals,
     ) -> None:
         """
         Args:
@@ -100,7 +104,9 @@ class HfPull:
         self._target = target
         self._directory = directory
         self._listing: HfListing | None = None
+        self._originals = originals
         self._has_many = False
+        self._linked: dict[str, bool] = {}  # see `_is_linked`
         self._jobs: list[tuple[HfFile, Job]] = []
         self._made: list[Job] = []  # the files that `--layers` and `--experts` make
         self._may_give_out = self._is_upstream or self._is_own_node()
@@ -131,9 +137,6 @@ class HfPull:
         Raises:
             MegalfsError: the Hub refuses or is unavailable, or there is no such file.
         """
-        if self._typed is not None:
-            with map_os_errors(f"cannot make the directory {str(self._typed)!r}"):
-                self._typed.mkdir(parents=True, exist_ok=True)
         try:
             listing = self._lookup.files(self._target)
         except TemporaryError as error:
@@ -143,6 +146,50 @@ class HfPull:
                 error.hint = error.hint or ALONE
             raise
         self._listing, self._target = listing, listing.target
+
+    def check(self, conflicts: Conflicts, *, is_alone: bool) -> None:
+        """Reports the files that are in the way in the directory. The cache has a directory for each commit."""
+        assert self._listing is not None
+        if self._typed is None or (directory := self._directory) is None:
+            return
+        follow_move(self._node.store, self._typed, is_download=is_folder(self._typed / NOTES))
+        is_work_tree = _is_in_work_tree(directory)
+        files = [
+            each
+            for each in self._listing.files
+            if not (each.fault() or (is_work_tree and work_tree_fault(each.path)))
+        ]
+        if self._share:  # only the headers of the weights tell which of them are written
+            files = [each for each in files if not each.path.endswith((*WEIGHTS, ".index.json"))]
+        if not is_alone:
+            conflicts.claim((directory / each.path, str(each.oid or each.etag)) for each in files)
+        jobs: list[Job] = []
+        for file in files:
+            self.stop.go_on()
+            check = partial(self._check_file, file, directory, jobs)
+            conflicts.attempt(partial(among_other_pulls, directory / file.path, check))
+        conflicts.check_targets(jobs)
+
+    def _check_file(self, file: HfFile, directory: Path, jobs: list[Job]) -> None:
+        """Raises PolicyError for a conflict. A large file gets a job instead, which only serves the check."""
+        place = directory / file.path
+        if self._is_linked(file):
+            return
+        for folder in map(directory.joinpath, parents_of(file.path)):
+            if os.path.lexists(folder) and (folder.is_symlink() or not is_folder(folder)):
+                raise PolicyError(
+                    f"will not write below {str(folder)!r}: it is a {kind_of(folder.lstat().st_mode)}"
+                )
+        if not os.path.lexists(place) or self._follows_the_hub(file):
+            return
+        if self._options.force and is_in_cache(real_path(place)):
+            return
+        if not self._options.force and self._in_the_way(file) is not None:
+            raise self._refusal(file, place)
+        if file.oid is not None:
+            jobs.append(Job(Wanted(oid=file.oid, name=place.name, size=file.size), place, is_pointer=False))
+        elif not (self._originals.may_replace(place) or holds_file(self._node.store, place, file)):
+            raise in_the_way(place)
 
     def begin(self) -> list[Job]:
         """Reads the small files of the list; the large ones are left to be pulled.
@@ -165,12 +212,19 @@ class HfPull:
         for file in files:
             self._found.look_for(self._target.repo, commit.id, file)
         if self._typed is not None:
-            follow_move(self._node.store, self._typed, is_download=is_folder(self._typed / NOTES))
+            with map_os_errors(f"cannot make the directory {str(self._typed)!r}"):
+                self._typed.mkdir(parents=True, exist_ok=True)
         made: list[Job] = []
         if self._share:
             assert self._directory is not None
             share = HfShare(
-                self._node, self._options, self._target.repo, commit, self._directory, self._share
+                self._node,
+                self._options,
+                self._target.repo,
+                commit,
+                self._directory,
+                self._share,
+                self._originals,
             )
             made, files = share.split(files, self._lookup)
             self._made = made
@@ -308,13 +362,16 @@ class HfPull:
         for job in (each for each in self._made if each.final is not None):
             assert self._directory is not None
             path, oid = job.target.relative_to(self._directory).as_posix(), job.wanted.oid
-            written.note(excerpt := HfFile(path, job.size, str(oid), oid))
+            excerpt = HfFile(path, job.size, str(oid), oid)
+            if self._originals.is_pulled(job.target):
+                written.note(excerpt)
             written.forget_others([excerpt])
         is_complete = all(job.error is None for _, job in self._jobs)
         is_listed = listing.commit.is_current and not is_provisional(listing.all_files)
         is_single = [file.path for file in listing.files] == [self._target.pattern]
-        if is_complete and is_listed and not is_single and not self._access.keeps_dropped:
-            written.remove_dropped({file.path for file in listing.all_files})
+        may_remove = not self._access.keeps_dropped and self._options.delete is not False
+        if is_complete and is_listed and not is_single and may_remove:
+            written.remove_dropped({file.path for file in listing.all_files}, self._originals)
 
     def _note_written(self, file: HfFile) -> None:
         if self._written is not None:
@@ -373,9 +430,7 @@ class HfPull:
     def _allowed(self, files: Iterable[HfFile]) -> Iterable[HfFile]:
         """Leaves out files that would configure git, if the directory is in a work tree."""
         directory = self._directory
-        is_work_tree = directory is not None and any(
-            (parent / ".git").exists() for parent in (directory.absolute(), *directory.absolute().parents)
-        )
+        is_work_tree = directory is not None and _is_in_work_tree(directory)
         for file in files:
             if is_work_tree and (fault := work_tree_fault(file.path)) is not None:
                 self.notes.append(
@@ -473,13 +528,20 @@ class HfPull:
         assert self._listing is not None
         return self._access.cache.find(self._target.repo, self._listing.commit.id, file) is not None
 
+    def _is_linked(self, file: HfFile) -> bool:
+        """Whether the directory holds the right file behind its user's symlink."""
+        if self._directory is None or self._node.settings.link == "sym":
+            return False
+        if file.path not in self._linked:
+            is_link = exists(place := self._directory / file.path) and real_path(place) != place
+            self._linked[file.path] = is_link and holds_file(self._node.store, real_path(place), file)
+        return self._linked[file.path]
+
     def _linked_job(self, file: HfFile) -> Job | None:
         """The job for a right file that the directory holds behind its user's symlink. Nothing is written there."""
-        if self._directory is None or self._node.settings.link == "sym":
+        if self._directory is None or not self._is_linked(file):
             return None
-        store, place = self._node.store, self._directory / file.path
-        if not exists(place) or (real := real_path(place)) == place or not holds_file(store, real, file):
-            return None
+        store, real = self._node.store, real_path(place := self._directory / file.path)
         if store.index.place_at(real) is None:
             note_found(store.root, real)
         if file.oid is None:
@@ -561,9 +623,8 @@ class HfPull:
             target,
             read,
             file.has_content,
-            may_replace=lambda: (
-                is_replaceable() or self._options.force or self._node.store.may_replace(target)
-            ),
+            may_replace=lambda: is_replaceable() or self._originals.may_replace(target),
+            on_write=lambda oid: self._originals.prepare_write(target, oid, is_expendable=is_replaceable()),
             durable=self._node.settings.durable,
         )
         if self._directory is not None and self._may_give_out:
@@ -614,6 +675,10 @@ class HfPull:
         if self._directory is None:  # only now, since a client may take over after an interrupted pull
             mark_pulled(self._node.store.root, target, Oid(bytes(32)))
         return fetched.content, fetched.tally()
+
+
+def _is_in_work_tree(directory: Path) -> bool:
+    return any((each / ".git").exists() for each in (directory.absolute(), *directory.absolute().parents))
 
 
 def _size_of(path: Path) -> int | None:

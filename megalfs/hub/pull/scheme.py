@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
 from megalfs.engine.net import reach
 from megalfs.engine.protocol.link import HF_SCHEME
+from megalfs.engine.writing.mirror import HUB_CACHE
 from megalfs.errors import UsageError
 from megalfs.hub.core.excerpt import Share
 from megalfs.hub.others import found_models
@@ -15,10 +17,10 @@ from megalfs.hub.pull.target import HfAccess, HfTarget
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from pathlib import Path
 
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.pull.options import PullOptions, SchemePull
+    from megalfs.engine.writing.originals import Originals
 
 
 class HfScheme(Struct, frozen=True):
@@ -49,7 +51,13 @@ class HfScheme(Struct, frozen=True):
         what = self.share, access.hub.url, access.include, access.exclude, access.is_offline
         return access.cache.directory if is_cached else None, what
 
-    def open(self, node: PeerNode, options: PullOptions, target: str, cwd: Path) -> SchemePull:
+    def own_directories(self, node: PeerNode) -> dict[Path, str]:
+        """The caches of this user's clients."""
+        return dict.fromkeys([self.access.cache.directory, *map(Path, node.settings.hub_caches)], HUB_CACHE)
+
+    def open(
+        self, node: PeerNode, options: PullOptions, target: str, cwd: Path, originals: Originals
+    ) -> SchemePull:
         """The pull of one model."""
         from megalfs.hub.pull.model import HfPull  # with its modules, 4 % of a pull's start
 
@@ -57,4 +65,4 @@ class HfScheme(Struct, frozen=True):
         directory = None if options.dest is None else cwd / options.dest
         if self.share and directory is None:  # never the cache, whose files are whole
             directory = cwd / named.repo.name.rpartition("/")[2]
-        return HfPull(node, options, named, directory, self.access, self.share)
+        return HfPull(node, options, named, directory, self.access, self.share, originals)

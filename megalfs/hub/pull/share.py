@@ -8,21 +8,20 @@ from __future__ import annotations
 import json
 import posixpath
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from megalfs.engine.disk.target import make_parent
+from megalfs.engine.disk.target import Directory, make_parent
 from megalfs.engine.formats import safetensors
 from megalfs.engine.formats.layout import Tensor
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.pull.job import Job, small_job
 from megalfs.engine.pull.targets import Wanted
-from megalfs.engine.writing.removing import remove
 from megalfs.errors import MegalfsError, NotFoundError
-from megalfs.hub.cache.owner import HUB_CLIENTS
+from megalfs.hub.cache.directory import HfDirectory
 from megalfs.hub.core.excerpt import Excerpt, Share
 from megalfs.hub.core.model_files import folder_of, named, other_parts
 from megalfs.hub.pull.excerpt import ExcerptPull
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.pull.options import PullOptions
+    from megalfs.engine.writing.originals import Originals
     from megalfs.hub.core.values import Commit, HfFile, HfRepo
     from megalfs.hub.pull.lookup import HfLookup
 
@@ -49,8 +49,10 @@ class HfShare:
         commit: Commit,
         directory: Path,
         share: Share,
+        originals: Originals,
     ) -> None:
         self._share = share
+        self._originals = originals
         self._node = node
         self._options = options
         self._repo = repo
@@ -108,7 +110,7 @@ class HfShare:
             shard.ranges,
             excerpt,
             target,
-            is_forced=self._options.force,
+            originals=self._originals,
             is_private=self._commit.is_restricted,
             named=set_oid,
         )
@@ -117,10 +119,14 @@ class HfShare:
     def _drop(self, path: Path) -> None:
         """Removes the excerpt that an earlier command wrote at this path. Another pull may be faster."""
         store = self._node.store
-        if store.index.place_at(path.absolute()) is None or path.is_symlink():
+        if (
+            store.index.place_at(path.absolute()) is None
+            or path.is_symlink()
+            or self._options.delete is False
+        ):
             return
         with suppress(FileNotFoundError, NotFoundError):
-            if store.at(path) is None and not (path.is_file() and store.may_replace(path)):
+            if not self._originals.is_pulled(path):
                 return
             with path.open("rb") as file:
                 length = int.from_bytes(file.read(safetensors.LENGTH_BYTES), "little")
@@ -129,7 +135,9 @@ class HfShare:
                     safetensors.LENGTH_BYTES + min(length, safetensors.LOADED_HEADER_BYTES_MAX)
                 )
             if SOURCE_KEY in safetensors.read_metadata(header):
-                remove(store, path, HUB_CLIENTS, is_forced=True)
+                with closing(Directory(self._directory)) as directory:
+                    self._originals.remove_pulled(directory, [path])
+                HfDirectory(store, self._directory).forget(path.relative_to(self._directory).as_posix())
 
     def _index_job(self, index: HfFile, chosen: dict[str, list[Tensor]]) -> Job:
         size = sum(tensor.length for tensors in chosen.values() for tensor in tensors)
@@ -143,5 +151,6 @@ class HfShare:
             target,
             lambda: (content, Tally()),
             lambda found: found == content,
-            may_replace=lambda: self._options.force or self._node.store.may_replace(target),
+            may_replace=lambda: self._originals.may_replace(target),
+            on_write=lambda oid: self._originals.prepare_write(target, oid),
         )

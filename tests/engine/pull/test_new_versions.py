@@ -170,7 +170,7 @@ def test_a_users_symlink_to_an_unknown_file_is_not_replaced(node):
     (link := node.directory / "place" / "a").unlink()
     link.symlink_to(mine)
     done = node.run("pull", publish(node, "new", NEW), "--no-discover", "-o", "place", "--link", "sym")
-    assert (done.code, link.readlink()) == (9, mine)
+    assert (done.code, link.readlink()) == (10, mine)
 
 
 KILLED_WHILE_COPYING = """

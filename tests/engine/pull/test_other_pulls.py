@@ -18,7 +18,7 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.pull.job import small_job
 from megalfs.engine.pull.options import PullOptions
-from megalfs.engine.store.blobs import Store
+from megalfs.engine.writing.originals import Fate, Originals
 from megalfs.engine.writing.write_group import NewFile, record_group, write_group
 from megalfs.errors import PolicyError
 from megalfs.hub.pull.scheme import HfScheme
@@ -100,17 +100,19 @@ def test_a_small_file_of_the_hub_may_arrive_during_the_check(tmp_path):
     assert (job.wanted.oid, job.tally().bytes_reused) == (OID, len(NEW))
 
 
-@pytest.mark.parametrize("check", [1, 2], ids=["before the download", "before the rename"])
+@pytest.mark.parametrize(
+    "check", [1, 2, 3], ids=["before any job", "before the download", "before the rename"]
+)
 def test_a_large_file_may_arrive_during_the_check(tmp_path, monkeypatch, check):
     place, content = tmp_path / "job", random.Random(2).randbytes(2 << 20)
     target, inodes, answers = place / "model.bin", [], [True] * (check - 1)
     place.mkdir()
     put(target, b"old")
 
-    def may_replace(_store, _path):
+    def fate(_originals, _path):
         if not answers and not inodes:
             inodes.append(put(target, content))
-        return bool(answers and answers.pop())
+        return Fate.REPLACE if answers and answers.pop() else Fate.REFUSE
 
     async def pull(store, hub):
         access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
@@ -124,7 +126,7 @@ def test_a_large_file_may_arrive_during_the_check(tmp_path, monkeypatch, check):
             stop=asyncio.Event(),
         )
 
-    monkeypatch.setattr(Store, "may_replace", may_replace)
+    monkeypatch.setattr(Originals, "fate", fate)
     with StandInHub().running() as hub, make_store(tmp_path) as store:
         hub.add("acme/one", {"model.bin": content})
         asyncio.run(pull(store, hub))

@@ -17,9 +17,10 @@ from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.holdings import holdings
 from megalfs.engine.store.state import FileState
 from megalfs.engine.writing.gc import collect, half_done
+from megalfs.engine.writing.originals import Originals
 from megalfs.engine.writing.partial import Partial
 from megalfs.engine.writing.removing import remove
-from megalfs.engine.writing.tree_directory import TreeDirectory
+from megalfs.engine.writing.tree_directory import Selection, TreeDirectory
 from megalfs.errors import BusyError, NotFoundError, PolicyError, UsageError
 from megalfs.hub.cache.owner import HUB_CLIENTS
 
@@ -261,7 +262,9 @@ def test_gc_keeps_a_version_that_is_of_use(tmp_path: Path, why: str) -> None:
             store.pin(old)
         for oid in (old, new) if why == "update not finished" else ():
             tree = Tree.decode(store.read_bytes(oid, bytes_max=MIB))
-            with closing(TreeDirectory(store, model, "llama", oid, tree)) as directory:
-                directory.begin(may_mix=True, found=None)
+            with closing(
+                TreeDirectory(store, Originals(store), model, "llama", {oid: tree}, Selection())
+            ) as directory:
+                directory.begin(found=None)
         collect(store)
         assert store.holds(old)

@@ -28,6 +28,7 @@ from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.path_marks import is_found, pulled_at
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing import link_file
+from megalfs.engine.writing.originals import Originals
 from megalfs.engine.writing.partial import Partial
 from megalfs.engine.writing.removing import remove
 from megalfs.errors import PolicyError
@@ -38,7 +39,6 @@ from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.core.excerpt import Numbers, Share
 from megalfs.hub.core.values import HfFile, HfRepo
 from megalfs.hub.pull import model as hf
-from megalfs.hub.pull import share as hf_share
 from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
 
@@ -183,7 +183,7 @@ def test_an_excerpt_of_other_layers_is_removed(tmp_path, hub, monkeypatch, other
             remove(store, old, HUB_CLIENTS)
 
     if other == "removes it too":
-        before(monkeypatch, hf_share, "remove", remove_first)
+        before(monkeypatch, Originals, "remove_pulled", remove_first)
     else:
         put(old, old.read_bytes())
     assert [path.name for path in pull_layer(tmp_path, hub, 1).glob("*.safetensors")] == ["1.safetensors"]

@@ -93,6 +93,8 @@ class LocalGroup:
         return self._add(job, file.content, file.path)
 
     def _add(self, job: Job, content: bytes, source: str | None = None) -> bool:
+        if len(content) != job.wanted.size:  # the tree is wrong, which the single job reports
+            return False
         self._copies[job] = NewFile(
             job.target, job.wanted.oid, content, job.is_executable is True, lambda: False, job.below, source
         )

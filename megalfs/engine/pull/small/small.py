@@ -65,7 +65,6 @@ class SmallJobs:
 
     async def run(self, jobs: Sequence[Job], contents: Mapping[Oid, bytes]) -> list[Job]:
         """Returns the jobs that are left because no peer had their blobs. `contents` are proven and need no peer."""
-        jobs = await self._disk.stop.run(self._disk.keep_unchanged, jobs)
         await self.copy(await self._disk.stop.run(self._disk.prepare_missing, jobs))
         given = [job for job in jobs if not job.is_settled and job.wanted.oid in contents]
         for batch in batches(given, lambda job: job.wanted.oid):

@@ -37,13 +37,22 @@ class Filter(Struct, frozen=True):
     exclude: tuple[str, ...] = ()
     ignores_case: bool = False
 
+    @classmethod
+    def of(cls, include: Iterable[str], exclude: Iterable[str], *, ignores_case: bool = False) -> Filter:
+        """Each text may hold several patterns, separated by commas."""
+        return cls(_patterns(include), _patterns(exclude), ignores_case)
+
     def is_wanted(self, path: str) -> bool:
-        """Whether a path below the top of the work tree is to be pulled."""
+        """Whether a path below the top of the work tree, or of a tree, is to be pulled."""
         return (not self.include or self._has(self.include, path)) and not self._has(self.exclude, path)
 
     def _has(self, patterns: Iterable[str], path: str) -> bool:
         flags = re.DOTALL | (re.IGNORECASE if self.ignores_case else re.NOFLAG)
         return any(re.fullmatch(_regex(_as_wide(each)), _as_wide(path), flags) for each in patterns)
+
+
+def _patterns(texts: Iterable[str]) -> tuple[str, ...]:
+    return tuple(part.strip() for text in texts for part in text.split(",") if part.strip())
 
 
 def _as_wide(text: str) -> str:

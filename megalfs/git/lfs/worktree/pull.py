@@ -23,8 +23,8 @@ from megalfs.engine.net import reach
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.protocol.tally import LOGIN_PHASE, Snapshot
-from megalfs.engine.pull.options import scheme_of
 from megalfs.errors import CancelledByUserError, MegalfsError
+from megalfs.git.lfs.worktree.patterns import Filter
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
@@ -62,7 +62,7 @@ async def pull_targets(
     options = replace(options, sources=options.sources | Sources(peers=tuple(nodes)))
     reach.name(options.sources.places)
     plan: WorkTreePull | None = None
-    if options.dest is None and all(map(os.path.exists, targets)):
+    if options.dest is None and not (options.is_dry or options.delete) and all(map(os.path.exists, targets)):
         from megalfs.git.lfs.worktree.worktree import WorkTreePull
 
         plan = await asyncio.to_thread(
@@ -72,8 +72,8 @@ async def pull_targets(
         run_pull, store=store, settings=settings, cwd=Path.cwd(), on_progress=on_progress, stop=stop
     )
     if plan is None:
-        if (include or exclude) and not all(scheme_of(each, options.schemes) for each in targets):
-            log.warning("--include and --exclude do not apply: they need hf://, or a work tree without -o")
+        if include or exclude:
+            options = replace(options, selects=Filter.of(include, exclude).is_wanted)
         return await run(targets, options, on_done=on_done)
 
     def done(summary: PullSummary) -> None:

@@ -174,11 +174,7 @@ class WorkTree(Struct, frozen=True):
         settings = self.settings
         given = include or [settings.get("lfs.fetchinclude") or ""]
         refused = exclude or [settings.get("lfs.fetchexclude") or ""]
-        return Filter(
-            tuple(_patterns(given)),
-            tuple(_patterns(refused)),
-            ignores_case=is_true(settings.get("core.ignorecase") or ""),
-        )
+        return Filter.of(given, refused, ignores_case=is_true(settings.get("core.ignorecase") or ""))
 
     def pointers(self, path: Path, wanted: Filter) -> Iterator[tuple[str, Path, Pointer]]:
         """The wanted pointer files at or below a path, with git's name for each. Submodules are left out."""
@@ -362,10 +358,6 @@ def _files_below(directory: Path) -> Iterator[Path]:
             continue
         folders[:] = sorted(name for name in folders if name != ".git")
         yield from (Path(folder) / name for name in sorted(files))
-
-
-def _patterns(texts: Iterable[str]) -> list[str]:
-    return [part.strip() for text in texts for part in text.split(",") if part.strip()]
 
 
 def _config(top: Path, key: str) -> str:
