@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
+import time
+from collections import deque
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+TRANSACTION_S_MAX = 1.0  # other writers wait meanwhile
 HASHED_AT_ONCE = 4  # large files, as many as are pulled at once
 
 
@@ -83,8 +86,13 @@ class Conflicts:
         """Looks at the file that each job finds in its way."""
         there = [job for job in jobs if not job.is_settled and os.path.lexists(job.target)]
         large = [job for job in there if (job.wanted.size or BULK_BYTES_MAX + 1) > BULK_BYTES_MAX]
-        for job in set(there).difference(large):
-            self._check(job)
+        others = set(large)
+        waiting = deque(job for job in there if job not in others)
+        while waiting:
+            with self._store.index.change():  # touched files get new records
+                commit_at = time.monotonic() + TRANSACTION_S_MAX
+                while waiting and time.monotonic() < commit_at:
+                    self._check(waiting.popleft())
         each_in_daemon_thread(self._check, large, at_once=HASHED_AT_ONCE)
 
     def raise_any(self) -> None:

@@ -245,8 +245,10 @@ class Originals:
             return None if oid is None else _Known(oid, is_found=True)
         if oid is not None:
             return _Known(oid, self._is_written(path, oid, stamp, is_touched=False))
-        if (oid := hash_again(store, path, self._progress)) is None:
-            oid = store.oid_among(path, self.earlier.get(path, {}), self._progress)
+        earlier, recorded = self.earlier.get(path, {}), store.index.place_at(path)
+        if recorded is not None and recorded[0] not in earlier:  # an outdated file is not worth a new record
+            oid = hash_again(store, path, self._progress)
+        oid = oid or store.oid_among(path, earlier, self._progress)
         known = None
         if oid is not None and is_of_client(path):  # a client of the Hub has written it since
             known = _Known(oid, is_found=store.index.place_of(oid, path) is None)

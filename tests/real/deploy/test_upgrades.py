@@ -206,3 +206,23 @@ def test_a_relay_connects_both_versions(lan: Lan, last: Path, old: tuple[str, ..
     seeder = ann.start(f"{megalfs} seed w --tracker http://relay:7427", until="megalfs pull")
     bob.ok(f"{megalfs} pull {seeder.out.strip()} --tracker http://relay:7427")
     assert (bob.home / "w").read_bytes() == (ann.home / "w").read_bytes()
+
+
+def test_an_update_spares_what_the_last_version_may_have_published(last: Path, tmp_path: Path) -> None:
+    """That version has no record of the files that its pulls wrote."""
+    ann, bob = Megalfs(tmp_path / "ann"), Megalfs(tmp_path / "bob", environ={"PYTHONPATH": str(last)})
+    for node, directory, names in ((ann, "1/d", "abcd"), (ann, "2/d", "bd"), (bob, "d", "ab")):
+        (node.directory / directory).mkdir(parents=True)
+        for name in names:
+            (node.directory / directory / name).write_text(name * (2 if directory == "2/d" else 1))
+    try:
+        new = ann.ok("publish", "2/d").out.strip()
+        seeder = ann.seed("1/d")
+        bob.ok("publish", "d")
+        bob.ok("pull", seeder.link, "--peer", seeder.address)
+        bob.environ = Megalfs(bob.directory).environ
+        bob.ok("pull", new, "--peer", seeder.address)
+    finally:
+        ann.close()
+    found = {path.name: path.read_text() for path in (bob.directory / "d").iterdir()}
+    assert found == {"a": "a", "b": "bb", "b.before-3e23e8160039": "b", "d": "dd"}
