@@ -34,6 +34,7 @@ LogFormat = Literal["text", "json"]
 
 SYSTEM_FILE = Path("/etc/megalfs/config.toml")
 PERSONA_FILE = "persona.toml"  # a root with this file of settings is a persona
+CLUSTER = "cluster"  # in allow_keys
 CONFIG_BYTES_MAX = 1 << 20
 COMMENT_COLUMNS = 108
 LIST_MAX = 4096  # entries of one list: as many names as the fleet shows of one machine
@@ -355,6 +356,15 @@ def _key(text: str) -> NodeKey:
     return NodeKey.parse(text)
 
 
+def _allowed_key(text: str) -> NodeKey:
+    """The word for the cluster becomes a key that no node can have, so the list is not empty."""
+    from hashlib import sha256
+
+    from megalfs.engine.protocol.node_key import NodeKey
+
+    return NodeKey(sha256(b"megalfs:no-key:v1").digest()) if text == CLUSTER else NodeKey.parse(text)
+
+
 def _node_address(text: str) -> NodeAddress:
     from megalfs.engine.protocol.node_address import NodeAddress
 
@@ -589,11 +599,11 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             other's network, public files travel between them unencrypted. This is faster above 5 Gbit/s.""",
             _network,
         ),
-        "allow_keys": _entries(
-            """If not empty, the node answers only these keys and our cluster. Other clients get only /healthz and
-            /readyz.""",
-            _key,
-            frozenset,
+        "allow_keys": Key(
+            """If not empty, the node answers only these keys and our cluster; ["cluster"] admits the cluster alone.
+            Other clients get only /healthz and /readyz.""",
+            _list(_allowed_key, frozenset),
+            lambda keys: _listed(CLUSTER if key == _allowed_key(CLUSTER) else key for key in sorted(keys)),
         ),
         "read_token": Key(
             """A file with a token for monitoring: the page at /, /metrics, /v1/fleet and /v1/status. It gives no

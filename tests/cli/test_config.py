@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import hashlib
 import re
 import tomllib
 from collections.abc import Callable
@@ -376,3 +377,24 @@ def test_node_reload_applies_the_file_and_reports_the_result(megalfs: Megalfs) -
     megalfs.ok("config", "unset", "allow_keys")
     megalfs.ok("node", "reload")
     assert ask(node.address, "/v1/names").status == 200
+
+
+def test_allow_keys_may_admit_the_cluster_alone(new_node, tmp_path):
+    owner, member, stranger = map(new_node, ("owner", "member", "stranger"))
+    owner.ok("auth", "new-cluster", tmp_path / "secret")
+    for each in (owner, member):
+        each.ok("config", "set", "cluster_secret", tmp_path / "secret")
+    owner.ok("config", "set", "allow_keys", "cluster")
+    assert 'allow_keys = ["cluster"]' in owner.ok("config", "show").out
+    (tmp_path / "file").write_bytes(content := b"weights")
+    pull = (
+        "pull",
+        hashlib.sha256(content).hexdigest(),
+        "--peer",
+        owner.seed(tmp_path / "file").address,
+        "-o",
+        "got",
+    )
+    member.ok(*pull)
+    assert stranger.run(*pull, "--wait-peers", "1").code
+    assert [(each.directory / "got").exists() for each in (member, stranger)] == [True, False]
