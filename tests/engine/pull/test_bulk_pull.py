@@ -316,7 +316,7 @@ def test_a_seeder_that_goes_away_ends_the_pull_soon(stage: Stage, tree: Path) ->
     assert len(error["files"]) > 100
 
 
-def test_an_unknown_local_file_is_kept_and_the_other_files_arrive(stage: Stage) -> None:
+def test_an_unknown_local_file_is_kept_and_no_other_file_arrives(stage: Stage) -> None:
     contents = make_tree(stage.directory / "many", 40)
     seeder = stage.node("seeder").seed(stage.directory / "many")
     leecher = stage.node("leecher")
@@ -324,9 +324,8 @@ def test_an_unknown_local_file_is_kept_and_the_other_files_arrive(stage: Stage) 
     mine.parent.mkdir(parents=True)
     mine.write_bytes(b"mine")
     done = pull_tree(leecher, seeder.link, "--peer", seeder.address)
-    error = error_of(done, 9)
-    assert len(error["files"]) == len(contents) - 1
-    assert mine.read_bytes() == b"mine"
+    error_of(done, 10)
+    assert found_in(leecher.directory / "many") == {"0/7.bin": b"mine"}
     assert "never published" in done.err
     done = pull_tree(leecher, seeder.link, "--peer", seeder.address, "--force")
     assert done.code == 0, done.err

@@ -334,9 +334,12 @@ def test_a_second_machine_updates_a_shared_directory_but_not_an_edit(tmp_path: P
     newer = {name: content[::-1] for name, content in FILES.items()}
     hub.add("acme/minilm", newer)
     (place / "config.json").write_text("mine")
-    with pytest.raises(PartialError, match="megalfs did not write it"):
+    with pytest.raises(PolicyError, match="megalfs did not write it"):
         pull(tmp_path / "second", hub, dest=place)
-    assert {name: (place / name).read_bytes() for name in FILES} == newer | {"config.json": b"mine"}
+    assert {name: (place / name).read_bytes() for name in FILES} == FILES | {"config.json": b"mine"}
+    (place / "config.json").unlink()
+    pull(tmp_path / "second", hub, dest=place)
+    assert {name: (place / name).read_bytes() for name in FILES} == newer
 
 
 def test_a_file_that_another_pull_has_not_recorded_yet_is_not_found(
