@@ -128,7 +128,7 @@ class Network:
         self._buffer_bytes = buffer_bytes
         self._window_blocks = max(1, buffer_bytes // block_bytes)
 
-    def delay(self) -> float:
+    def delay(self, source: Host, target: Host) -> float:
         """The one-way delay of one transmission."""
         lost = self.loss > 0 and self._rng.random() < self.loss
         return self.latency + (RETRANSMIT_S if lost else 0.0)
@@ -179,7 +179,7 @@ class Network:
         source, target = flow.source, flow.target
         source.is_sending = False
         source.sent += size
-        at = self.clock.now + self.delay()
+        at = self.clock.now + self.delay(source, target)
         trunk = self.trunks.get((source.rack, target.rack))
         if trunk is not None:
             at = trunk.free_at = max(at, trunk.free_at + size / trunk.rate)

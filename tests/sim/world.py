@@ -234,7 +234,7 @@ class Node:
         self._said = message  # the same news for many peers is one object
         back = link.back
         assert back is not None
-        at = self.clock.now + self.world.network.delay()
+        at = self.clock.now + self.world.network.delay(self.host, link.other.host)
         if at > back.clear_at:
             back.clear_at = at
         if not self.host.is_stalled:
@@ -346,7 +346,7 @@ class World:
     def add_seeder(self, *, up: float, down: float, labels: Labels = Labels()) -> Node:  # noqa: B008 - frozen
         return self.add(up=up, down=down, have=Bitfield.full(len(self.sizes)), labels=labels)
 
-    def connect(self, one: Node, two: Node) -> None:
+    def connect(self, one: Node, two: Node, *, pipes: tuple[Pipe, Pipe] | None = None) -> None:
         if one is two or two.number in one.banned or one.number in two.banned:
             return
         if any(link.other is two for link in one.links.values()):
@@ -364,6 +364,7 @@ class World:
                 instance=other.instance,
                 now=self.clock.now,
                 is_stranger=other.is_stranger and not node.is_stranger,
+                pipe=pipes and pipes[node is two],
             )
         one.pump()
         two.pump()
@@ -374,10 +375,10 @@ class World:
             for two in alive[at + 1 :]:
                 self.connect(one, two)
 
-    def connect_origin(self, node: Node, origin: Host) -> None:
+    def connect_origin(self, node: Node, origin: Host, *, pipe: Pipe | None = None) -> None:
         peer = PeerId(next(self._numbers))
         node.origins[peer] = origin
-        pipe = Pipe(round_trip_s=self.origin_delay_s, connections=CONNECTIONS_FIRST)
+        pipe = pipe or Pipe(round_trip_s=self.origin_delay_s, connections=CONNECTIONS_FIRST)
         node.swarm.connected(peer, kind=PeerKind.ORIGIN, tier=Tier.ORIGIN, now=self.clock.now, pipe=pipe)
         node.pump()
 

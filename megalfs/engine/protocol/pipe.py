@@ -75,6 +75,11 @@ class Pipe:
         """The connections whose buffers hold what the link holds."""
         return math.ceil(rate * self.round_trip_s / CONNECTION_BYTES)
 
+    def lanes(self, rate: float, *, sources: int) -> int:
+        """The lanes from a peer that sends `rate`, and is one of a blob's `sources`."""
+        fewest = 2 if sources <= 1 else 1  # two threads fill two cores, and more only add overhead
+        return max(fewest, self.first_connections() // max(1, sources), self.connections_for(rate))
+
     def range_bytes(self, rate: float, *, left: int, size_max: int) -> int:
         """The length of the next range from an origin that sends `rate` over all connections.
 

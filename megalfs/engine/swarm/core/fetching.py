@@ -9,6 +9,7 @@ from __future__ import annotations
 from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.protocol.messages import Credit, Expecting
 from megalfs.engine.protocol.meter import Meter
+from megalfs.engine.protocol.pipe import SETTLE_ROUND_TRIPS
 from megalfs.engine.swarm.core.effects import Cancel, Fetch, PeerId
 from megalfs.engine.swarm.core.peer import GRANTS, NODE, Flight, Peer
 from megalfs.engine.swarm.core.picker import (
@@ -27,6 +28,7 @@ from megalfs.engine.swarm.core.state import SwarmState
 
 MEAN_WEIGHT = 0.1  # of the newest run in a running mean
 COPIES_MAX = 2  # peers asked for one piece at a time, in the endgame
+SLOWER_FACTOR = 2
 UNSOLICITED_WEIGHT = 50  # strikes for unrequested data; four such runs ban the peer
 
 
@@ -52,6 +54,8 @@ class Fetching:
         """Fills the peer's request queue."""
         if peer.can_be_asked:
             self._fill(peer, now)
+            if not self._state.pieces.unasked and not self._state.leechers and len(self._state.peers) > 1:
+                self._relieve(peer, now)
             if not peer.flights and not self._state.pieces.is_complete:
                 self._use_idle(peer, now)
             self._watch(peer, now)
@@ -397,7 +401,7 @@ class Fetching:
         params, rate_total = state.params, self.rate.rate(now)
         wanted = wanted_bytes(params, peer, rate=rate, rate_total=rate_total, size=size)
         flights, bytes_of = peer.flights, state.pieces.bytes_of
-        outstanding = sum(bytes_of(part) for flight in flights for part in flight.remaining)
+        outstanding = self._outstanding(peer)
         runs = depth(params, peer, rate=rate, size=size, is_alone=not state.leechers)
         if peer.is_presumed:
             size, runs, wanted = params.run_bytes_initial, 1, 0.0
@@ -419,6 +423,35 @@ class Fetching:
             self._ask(peer, run, now)
             outstanding += bytes_of(run)
         peer.room = len(flights)
+
+    def _relieve(self, peer: Peer, now: float) -> None:
+        """Fills a far seeder's window with the newest runs of far slower nodes.
+
+        A guessed rate may have given those nodes many runs. Recalls would move them one at a time, each in two round
+        trips, and only after this link has run dry.
+        """
+        state, bytes_of, rate = self._state, self._state.pieces.bytes_of, peer.down.rate(now)
+        window = peer.pipe.window_bytes(rate)
+        if peer.kind is not NODE or window < state.params.run_bytes_initial:
+            return
+        room = window - self._outstanding(peer)
+        for other in state.nodes():
+            other_rate = other.down.rate(now)
+            if SLOWER_FACTOR * other_rate >= rate:
+                continue
+            excess = self._outstanding(other) - peer.pipe.window_bytes(other_rate)
+            before = now - SETTLE_ROUND_TRIPS * other.pipe.round_trip_s
+            for run in [run for one in other.flights[::-1] if one.asked_at < before for run in one.remaining]:
+                if min(room, excess) <= 0 or len(peer.flights) >= state.params.flights_max:
+                    break
+                if state.pieces.asked(run) == 1 and peer.holds_all(run):
+                    self._cancel(other, run)
+                    self._ask(peer, run, now)
+                    room, excess = room - bytes_of(run), excess - bytes_of(run)
+
+    def _outstanding(self, peer: Peer) -> int:
+        bytes_of = self._state.pieces.bytes_of
+        return sum([bytes_of(part) for flight in peer.flights for part in flight.remaining])
 
     def _use_idle(self, peer: Peer, now: float) -> None:
         """Lets a peer without new pieces take over runs that are queued elsewhere."""
