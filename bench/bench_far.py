@@ -7,6 +7,7 @@ the `fast` rows. DIR is a built checkout of an earlier version, which then runs 
 
 The `fast` rows report CPU seconds of both ends, and the pull's time under the interpreter's lock. For the lock, py-spy
 samples a second pull 1,000 times a second. Samples count if a thread holds the lock, and is not importing a module.
+A third pull adds up the CPU time under the lock exactly (lock_time.c).
 """
 
 from __future__ import annotations
@@ -91,6 +92,7 @@ class Timing:
     cpu_s: float
     copies: float
     lock_s: float = 0.0
+    lock_cpu_s: float = 0.0
 
 
 class Scene:
@@ -149,8 +151,8 @@ class Scene:
             timing = self._timed(commands, version.environ, servers)
             if not self.is_fast:
                 return timing
-            version.forget(hosts[0])
-            return Timing(timing.seconds, timing.cpu_s, timing.copies, self._lock_s(commands, version))
+            locked = self._lock_s(commands, version), self._lock_cpu_s(commands, version)
+            return Timing(timing.seconds, timing.cpu_s, timing.copies, *locked)
 
     def _sources(self, stack: ExitStack, version: Version) -> tuple[list[int], list[str]]:
         """Starts the seeders. Returns the servers' process ids, and the arguments of a pull."""
@@ -205,6 +207,7 @@ class Scene:
         return Timing(seconds, after[1] - cpu_s, (after[0] - sent) / size)
 
     def _lock_s(self, commands: dict[Host, list[str]], version: Version) -> float:
+        version.forget(self.near[0])
         samples = self.work / "samples"
         spy = [str(Path(sys.executable).with_name("py-spy")), "record", "--gil", "--nonblocking", "-f", "raw"]
         spy += ["-r", str(SAMPLES_PER_S), "-o", str(samples), "--"]
@@ -213,6 +216,14 @@ class Scene:
         self._timed(spied, version.environ, [])
         stacks = [line.rpartition(" ") for line in samples.read_text().splitlines()]
         return sum(int(count) for stack, _, count in stacks if "importlib" not in stack) / SAMPLES_PER_S
+
+    def _lock_cpu_s(self, commands: dict[Host, list[str]], version: Version) -> float:
+        version.forget(self.near[0])
+        library, result = str(self.work / "lock_time.so"), self.work / "lock_time"
+        run("cc", "-O2", "-shared", "-fPIC", "-o", library, str(REPOSITORY / "bench/lock_time.c"))
+        preload = ["env", f"LD_PRELOAD={library}", f"LOCK_TIME={result}"]
+        self._timed({host: [*preload, *argv] for host, argv in commands.items()}, version.environ, [])
+        return float(result.read_text())
 
 
 class _Firewall:
@@ -278,10 +289,8 @@ def long_line(row: Row, found: dict[str, Timing]) -> list[str]:
 def fast_lines(row: Row, found: dict[str, Timing]) -> Iterator[list[str]]:
     """The lines of the fast link, for each GiB."""
     for name, timing in found.items():
-        seconds, cpu_s, lock_s = (
-            each * GIB / row.size for each in (timing.seconds, timing.cpu_s, timing.lock_s)
-        )
-        yield [row.case, name, f"{seconds:.2f}", f"{cpu_s:.2f}", f"{lock_s:.3f}" if lock_s else ""]
+        figures = (timing.seconds, timing.cpu_s, timing.lock_s, timing.lock_cpu_s)
+        yield [row.case, name, *(f"{each * GIB / row.size:.3f}" if each else "" for each in figures)]
 
 
 def main() -> None:
@@ -315,7 +324,11 @@ def main() -> None:
     if long:
         print(table(["link", "case", "others, s", "megalfs, s", "x best", "copies", "release, s"], long))
     if fast:
-        print(table(["case", "contender", "s/GiB", "CPU s/GiB, both ends", "s/GiB under the lock"], fast))
+        print(
+            table(
+                ["case", "contender", "s/GiB", "CPU s/GiB, both ends", "lock, sampled", "lock, CPU s"], fast
+            )
+        )
 
 
 if __name__ == "__main__":

@@ -17,6 +17,16 @@ def read_buffer(size: int) -> memoryview:
     return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
 
 
+def copy(target: memoryview, source: memoryview) -> None:
+    """Copies between views of one length. Other threads run during a long copy."""
+    if len(source) < MAPPED_BYTES_MIN:
+        target[:] = source
+        return
+    import numpy as np
+
+    np.frombuffer(target, np.uint8)[:] = np.frombuffer(source, np.uint8)
+
+
 def is_hole(block: bytes | bytearray | memoryview) -> bool:
     """Whether a block of up to 4 MiB has only zeros. A sparse file need not store it."""
     return _ZEROS.startswith(block)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from megalfs.engine.net.web.connections import CONNECTIONS_FIRST, CONNECTIONS_MAX
-from megalfs.engine.protocol.pipe import Pipe, Trials
+from megalfs.engine.protocol.pipe import ConnectionTrials, Pipe
 from sim.network import Clock, Flow, Host, Network
 from sim.scenes import MBIT, cdc_world, large_pieces
 from sim.world import Node
@@ -123,7 +123,9 @@ class Far:
     ) -> None:
         self.world = large_pieces(mib, seed) if is_growing else cdc_world(mib * 1024 // 297, seed)
         world, self._round_trip_s = self.world, round_trip_s
-        world.network = self._network = _FarNetwork(world.clock, world.rng, round_trip_s=round_trip_s, loss=loss)
+        world.network = self._network = _FarNetwork(
+            world.clock, world.rng, round_trip_s=round_trip_s, loss=loss
+        )
         world.checked_one_in, world.report_s, world.is_growing = 50, 0.005, is_growing
         world.origin_delay_s = round_trip_s / 2
         self.seeders: list[Node] = []
@@ -165,7 +167,7 @@ class Far:
     def add_origin(self, node: Node, mbit: float, *, connection_rate: float = 1e9) -> list[int]:
         """An origin that limits each connection. Returns a list that gets the count of connections at each arrival."""
         self._origins.append(origin := Host(mbit * MBIT, LAN_RATE, rack=FAR))
-        trials, counts = Trials(fewest=CONNECTIONS_FIRST, most=CONNECTIONS_MAX, now=0.0), []
+        trials, counts = ConnectionTrials(fewest=CONNECTIONS_FIRST, most=CONNECTIONS_MAX, now=0.0), []
         pipe = Pipe(connections=trials.count)
 
         def arrived(size: int) -> None:

@@ -174,7 +174,7 @@ def _pack_hello(hello: Hello) -> bytes:
             bytes([hello.decodes]),
             hello.cluster,
             _pack_text(hello.path),
-            bytes([hello.differences]),
+            bytes([hello.differences, hello.is_wide]),
         ]
     )
 
@@ -276,6 +276,7 @@ def _read_hello(payload: _Payload) -> Hello:
         cluster=payload.take(SECRET_BYTES) if payload.left else bytes(SECRET_BYTES),
         path=payload.text() if payload.left else "",
         differences=payload.u8() == 1 if payload.left else False,
+        is_wide=payload.u8() == 1 if payload.left else False,
     )
     payload.rest()  # a later version may add fields
     return hello

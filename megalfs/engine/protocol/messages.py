@@ -37,6 +37,7 @@ class Hello(Struct, frozen=True, gc=False):
         number, secret: set by the accepting node. Lane tickets are derived from them (`engine/net/peer/sealed.py`).
         decodes: the sender accepts compressed weights (`engine/net/peer/encoded.py`).
         differences: it also accepts the newer forms of differences, blocks on exposed plain lanes, and more bases.
+        is_wide: it accepts sixteen lanes in each direction instead of four, and long blocks on sealed lanes.
     """
 
     instance: bytes
@@ -50,6 +51,7 @@ class Hello(Struct, frozen=True, gc=False):
     secret: bytes = bytes(32)
     decodes: bool = False
     differences: bool = False
+    is_wide: bool = False
 
 
 class Join(Struct, frozen=True, gc=False):

@@ -4,7 +4,7 @@ A link holds its rate times its round trip. Requests, connections and files at a
 is nearly 0 in a local network, so the rule needs no threshold between near and far.
 
 A rate that was measured with too few requests or connections is too low, and would confirm itself. So the window is a
-multiple of the product, and `Trials` tests whether more connections add speed.
+multiple of the product, and `ConnectionTrials` tests whether more connections add speed.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Pipe:
         return int(min(max(size, ahead / 2, RANGE_BYTES_MIN), size_max))
 
 
-class Trials:
+class ConnectionTrials:
     """Finds the number of connections to one source: it doubles them while that adds speed.
 
     After a trial without gain it pauses, each time twice as long. Every third trial then halves the connections, since

@@ -69,6 +69,15 @@ class _Nothing(Struct, frozen=True):
     pass
 
 
+class AheadCall(Struct, eq=False):
+    """A call that may travel with our hello. `session` is set if it has, and `reply` if the answer was that quick."""
+
+    place: HostPort
+    call: Call
+    session: Session | None = None
+    reply: Answer | Refuse | None = None
+
+
 class _Service(Struct, frozen=True):
     question: type[Any]
     answer: Callable[[Asker, Any], Awaitable[Struct]]
@@ -92,6 +101,7 @@ class Calls:
         self._open_bytes = 0
         self.silent_since: dict[Session, float] = {}  # the time of the first call since the last response
         self._last_number = 0
+        self._ahead: dict[int, AheadCall] = {}  # by number, while their callers wait for a session
         self._tasks = Tasks()
 
     # --- answering -------------------------------------------------------------------------------------------
@@ -122,6 +132,8 @@ class Calls:
             self._tasks.start(self._answer(session, message))
             return
         self.silent_since.pop(session, None)
+        if (ahead := self._ahead.get(message.number)) is not None and ahead.session is session:
+            ahead.reply = message
         waiting = self._waiting.get(session, {}).pop(message.number, None)
         if waiting is None or waiting.done():
             return  # the caller no longer waits
@@ -199,6 +211,23 @@ class Calls:
         session, found = await self.ask_with_session(place, service, question, shape)
         return session.key, found
 
+    async def ask_ahead(
+        self, place: HostPort, service: str, question: Struct, shape: type[Found]
+    ) -> tuple[NodeKey, Found]:
+        """As `ask_with_key`, but a round trip sooner if the node must be dialled. The call may arrive twice."""
+        ahead = AheadCall(place, self._call(service, question))
+        self._ahead[ahead.call.number] = ahead
+        try:
+            session = await self._connect(place.host, place.port)
+        finally:
+            del self._ahead[ahead.call.number]
+        sent = ahead if ahead.session is session else None
+        return session.key, _decoded(session, await self._exchange(session, ahead.call, sent=sent), shape)
+
+    def ahead_for(self, place: HostPort) -> list[AheadCall]:
+        """The calls to send right after our hello. The caller sets their `session`."""
+        return [each for each in self._ahead.values() if each.place == place][: OPEN_CALLS_MAX // 2]
+
     async def ask_with_session(
         self, place: HostPort, service: str, question: Struct, shape: type[Found]
     ) -> tuple[Session, Found]:
@@ -210,11 +239,9 @@ class Calls:
         self, session: Session, service: str, question: Struct, shape: type[Found], *, held_s: float = 0.0
     ) -> Found:
         """As `ask`, for a node that is connected."""
-        answer = await self._exchange(session, service, msgspec.msgpack.encode(question), held_s)
-        try:
-            return msgspec.msgpack.decode(answer, type=shape)
-        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
-            raise RemoteProtocolError(f"{session.name} sent an invalid response: {error}") from error
+        return _decoded(
+            session, await self._exchange(session, self._call(service, question), held_s=held_s), shape
+        )
 
     async def ping(self, place: HostPort) -> None:
         """Returns when a node has answered a call."""
@@ -225,14 +252,23 @@ class Calls:
         """As `threads.wait_for_loop`, on the loop of this node."""
         return wait_for_loop(self._loop, work)
 
-    async def _exchange(self, session: Session, service: str, body: bytes, held_s: float) -> bytes:
-        self._last_number = number = (self._last_number + 1) % (1 << 32)
+    def _call(self, service: str, question: Struct) -> Call:
+        self._last_number = (self._last_number + 1) % (1 << 32)
+        return Call(self._last_number, service, msgspec.msgpack.encode(question))
+
+    async def _exchange(
+        self, session: Session, call: Call, *, held_s: float = 0.0, sent: AheadCall | None = None
+    ) -> bytes:
+        number = call.number
         waiting = self._waiting.setdefault(session, {})
         answer: asyncio.Future[bytes] = self._loop.create_future()
         waiting[number] = answer
         if not held_s:
             self.silent_since.setdefault(session, self._loop.time())
-        session.send(Call(number, service, body))
+        if sent is None:
+            session.send(call)
+        elif sent.reply is not None:
+            self.received(session, sent.reply)
         if session.is_closed:
             self.left(session)
         try:
@@ -262,3 +298,10 @@ class Calls:
     async def close(self) -> None:
         """Cancels the running handlers."""
         await self._tasks.close()
+
+
+def _decoded(session: Session, answer: bytes, shape: type[Found]) -> Found:
+    try:
+        return msgspec.msgpack.decode(answer, type=shape)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise RemoteProtocolError(f"{session.name} sent an invalid response: {error}") from error

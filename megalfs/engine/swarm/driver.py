@@ -357,10 +357,8 @@ class SwarmDriver:
             self._want_lanes(session)
 
     def _want_lanes(self, session: Session) -> None:
-        sources, pipe = max(1, self._expected_count, len(self._sessions)), session.pipe
-        # Two threads fill two cores. With several peers one lane each is enough, unless the link is long.
-        count = max(2 if sources == 1 else 1, pipe.connections_for(session.down.rate(self._loop.time())))
-        self._peers.want_lanes(session, max(count, pipe.first_connections() // sources))
+        sources, rate = max(self._expected_count, len(self._sessions)), session.down.rate(self._loop.time())
+        self._peers.want_lanes(session, session.pipe.lanes(rate, sources=sources))
 
     def left(self, session: Session) -> None:
         """Removes a peer whose session ended or that left the swarm."""

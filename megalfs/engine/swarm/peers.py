@@ -13,6 +13,7 @@ import contextlib
 import logging
 import secrets
 import socket
+from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -38,7 +39,7 @@ from megalfs.engine.net.peer.session import Control, Session
 from megalfs.engine.net.peer.sinks import BaseReader, LaneReporter, Sink
 from megalfs.engine.net.peer.stream import FIRST_BYTES, Reception, opens_stream
 from megalfs.engine.net.peer.tls import connect
-from megalfs.engine.net.sockets import SocketOptions, is_own_address, tune, watch_network
+from megalfs.engine.net.sockets import SocketOptions, is_own_address, round_trip_s, tune, watch_network
 from megalfs.engine.net.tasks import Tasks, wait_at_most
 from megalfs.engine.net.threads import Pool
 from megalfs.engine.protocol.messages import (
@@ -58,6 +59,7 @@ from megalfs.engine.protocol.messages import (
     SwarmMessage,
 )
 from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.pipe import Pipe
 from megalfs.engine.protocol.places import crowd_of, is_loopback, is_public, network_of, place_fault
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.topology import Labels, Tier, tier_between
@@ -73,7 +75,8 @@ T = TypeVar("T")
 SESSIONS_MAX = 256
 # A node that sent wrong bytes is banned for this long; after a restart of either side it may try again.
 BAN_S = 600.0
-LANES_PER_SESSION_MAX = 4
+LANES_PER_SESSION_MAX = 16
+NARROW_LANES_MAX = 4  # from a node whose hello lacks `is_wide`
 # A session ends after this many lane failures with no piece transferred in between. The retry delay doubles each time,
 # and adds up to 1.4 s.
 LANES_FAILED_MAX = 5
@@ -172,6 +175,7 @@ class Peers:
         self._dialling: dict[tuple[str, int], asyncio.Task[Session]] = {}
         self._silent: dict[tuple[str, int], TemporaryError] = {}  # addresses whose last dial failed
         self._due_at: dict[tuple[str, int], float] = {}  # of running dials, and of overdue ones that failed
+        self._expected: Counter[HostPort] = Counter()  # the addresses that `expect` is dialling
         self._dial_s = 0.0  # duration of the slowest recent dial
         self._starter = Pool(1, thread_name_prefix="megalfs-start")
         self._reports = Reports(self._verified)
@@ -288,8 +292,12 @@ class Peers:
         """
 
         async def prepare(peer: HostPort) -> None:
-            with contextlib.suppress(MegalfsError):
-                self.want_lanes(await self.connect(peer.host, peer.port), 1)
+            self._expected[peer] += 1
+            try:
+                with contextlib.suppress(MegalfsError):
+                    self.want_lanes(await self.connect(peer.host, peer.port), 1)
+            finally:
+                self._expected -= Counter([peer])
 
         for peer in peers:
             self._tasks.start(prepare(peer))
@@ -299,13 +307,23 @@ class Peers:
         connection = await connect(HostPort(host, port), self.key)
         with contextlib.suppress(OSError):  # already closed; the next message detects that
             tune(connection.socket, self._options.socket)
-        control = Control(connection)
+        control, place = Control(connection), HostPort(host, port)
+        # The peer's hello could not make us refuse such a key, so calls and a lane need not wait for it.
+        is_welcome = control.peer != self.key.public and not self._banned and self._is_allowed(control.peer)
+        calls = self.calls.ahead_for(place) if is_welcome else []
+        is_far = Pipe(round_trip_s=round_trip_s(connection.socket)).first_connections() > 0
+        lane = (
+            asyncio.create_task(connection.again())
+            if is_welcome and is_far and self._expected[place]
+            else None
+        )
         try:
             greeted_at = self._loop.time()
-            control.greet(self._hello(connection))
+            control.greet(self._hello(connection), *(each.call for each in calls))
             hello = await control.greeting()
             self._check(control.peer, hello)
         except BaseException:
+            _abandon(lane)
             connection.close()
             raise
         session = Session(
@@ -321,7 +339,15 @@ class Peers:
         )
         self._measure_first(session, self._loop.time() - greeted_at)
         self._dial_s = max(self._dial_s / 2, self._loop.time() - started_at)
-        return self._register(session)
+        for each in calls:
+            each.session = session
+        registered = self._register(session)
+        if registered is session and lane is not None:
+            session.lanes_wanted = 1
+            self._tasks.start(self._dial_lane(session, Bulk.FROM_ANSWERER, lane))
+        else:
+            _abandon(lane)
+        return registered
 
     def accept(self, sock: socket.socket) -> None:
         """Takes over the socket of a node that begins to speak TLS."""
@@ -538,6 +564,7 @@ class Peers:
             cluster=self.cluster.proof(connection.peer),
             decodes=can_decode(),
             differences=can_decode(),
+            is_wide=True,
         )
 
     def _is_plain(self, connection: Connection, hello: Hello) -> bool:
@@ -586,7 +613,10 @@ class Peers:
 
     def want_lanes(self, session: Session, count: int) -> None:
         """Makes sure that `count` lanes towards us exist or are being opened."""
-        missing = min(count, LANES_PER_SESSION_MAX) - session.lanes_wanted
+        missing = (
+            min(count, LANES_PER_SESSION_MAX if session.hello.is_wide else NARROW_LANES_MAX)
+            - session.lanes_wanted
+        )
         if missing <= 0 or session.is_closed:
             return
         session.lanes_wanted += missing
@@ -617,16 +647,19 @@ class Peers:
         for _ in range(count):
             self._tasks.start(self._dial_lane(session, bulk))
 
-    async def _dial_lane(self, session: Session, bulk: Bulk) -> None:
+    async def _dial_lane(
+        self, session: Session, bulk: Bulk, begun: asyncio.Task[socket.socket] | None = None
+    ) -> None:
         if session.lanes_failed > 1:
             await wait_at_most(LANE_RETRY_S * 2.0**session.lanes_failed, session.closed)
         if session.is_closed:
+            _abandon(begun)
             return
         session.tickets_made += 1
         mode = Mode.PLAIN if session.is_plain else Mode.SEALED
         ticket = Ticket(bulk, mode, session.hello.number, session.tickets_made)
         try:
-            sock = await session.control.connection.again()
+            sock = await (begun or session.control.connection.again())
             try:
                 tune(sock, self._options.socket)
                 await self._loop.sock_sendall(sock, ticket.encode(session.root))
@@ -694,7 +727,13 @@ class Peers:
         def closed(lane: SendLane, error: MegalfsError | None) -> None:
             self.post(self._lane_ended, session, lane, error)
 
-        lane = SendLane(path, session.uploads, limiter=self._limits.up(self._tier(session)), closed=closed)
+        lane = SendLane(
+            path,
+            session.uploads,
+            limiter=self._limits.up(self._tier(session)),
+            closed=closed,
+            is_wide=session.hello.is_wide,
+        )
         session.send_lanes.add(lane)
         session.pipe.connections_out = len(session.send_lanes)
         self._start(session, lane)
@@ -841,6 +880,18 @@ class Peers:
             case _:
                 if (swarm := self._find_swarm(message.manifest)) is not None:
                     swarm.received(session, message)
+
+
+def _abandon(dial: asyncio.Task[socket.socket] | None) -> None:
+    """Ends a lane's dial, and closes its socket."""
+
+    def close(ended: asyncio.Task[socket.socket]) -> None:
+        if not ended.cancelled() and ended.exception() is None:
+            ended.result().close()
+
+    if dial is not None:
+        dial.cancel()
+        dial.add_done_callback(close)
 
 
 def _addresses_of(hello: Hello, host: str) -> list[HostPort]:

@@ -27,10 +27,10 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import megalfs_ext
-from megalfs.buffers import read_buffer
+from megalfs.buffers import copy, read_buffer
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.lanes import SEND_BLOCK_BYTES, Lane
-from megalfs.engine.net.peer.sealed import BLOCK_BYTES_MAX
+from megalfs.engine.net.peer.sealed import BLOCK_BYTES, BLOCK_BYTES_MAX
 from megalfs.engine.net.peer.sinks import BaseReader
 from megalfs.errors import RemoteProtocolError
 
@@ -40,7 +40,9 @@ _HAS_BASE = 1 << 31
 _ROOM = _HEAD.size + _BASE.size  # for both headers, before the payload
 # A multiple of the encoding's block size, and the size of a part. With its header it fits a sealed block.
 FILE_BYTES_MAX = 192 << 10
-assert _ROOM + FILE_BYTES_MAX <= BLOCK_BYTES_MAX
+assert _ROOM + FILE_BYTES_MAX <= BLOCK_BYTES
+LONG_FILE_BYTES_MAX = 1 << 20  # replaces it if `is_long` is set, except for differences
+assert _ROOM + LONG_FILE_BYTES_MAX <= BLOCK_BYTES_MAX
 SAVED_SHARE_MIN = 1 / 32  # a smaller saving is not worth the receiver's time
 
 TRIAL_BYTES = 32 << 20
@@ -151,7 +153,7 @@ class EncodedLane(Lane):
                 self._left, self._is_left_difference = self._file[:size], base is not None
                 self._read(self._left, sent, base, progressed)
             count = min(len(view), len(self._left))
-            view[:count] = self._left[:count]
+            copy(view[:count], self._left[:count])
             view, self._left = view[count:], self._left[count:]
             self.is_difference |= self._is_left_difference
 
@@ -198,7 +200,8 @@ class EncodedLane(Lane):
         if base is None and self.is_exposed:
             count = sent = self._send_raw(fd, offset, min(size, SEND_BLOCK_BYTES))
         else:
-            count = os.preadv(fd, [self._file[: min(size, FILE_BYTES_MAX)]], offset)
+            size_max = LONG_FILE_BYTES_MAX if self.is_long and bases is None else FILE_BYTES_MAX
+            count = os.preadv(fd, [self._file[: min(size, size_max)]], offset)
             sent = count and self._encode(count, base)
         self.bytes_saved += count - sent
         self._unhelped = max(0, self._unhelped - count)
@@ -259,7 +262,7 @@ class EncodedLane(Lane):
             sent = megalfs_ext.encode_weights(new, body, base=old)
             self._misses = 0 if sent <= count // 2 else self._misses + 1  # a sample then decides
         if sent > count * (1 - SAVED_SHARE_MIN):
-            body[:count] = self._file[:count]
+            copy(body[:count], new)
             sent, base = count, None
         if base is None:
             start = _BASE.size

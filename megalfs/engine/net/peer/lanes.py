@@ -23,11 +23,19 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import megalfs_ext
-from megalfs.buffers import read_buffer
+from megalfs.buffers import copy, read_buffer
 from megalfs.engine.chunk.growing import Growing
 from megalfs.engine.formats.ids import ManifestId
 from megalfs.engine.net.limiter import Limiter
-from megalfs.engine.net.peer.sealed import BLOCK_BYTES_MAX, HEAD_BYTES, SALT_BYTES, TAG_BYTES, Seal, Ticket
+from megalfs.engine.net.peer.sealed import (
+    BLOCK_BYTES,
+    BLOCK_BYTES_MAX,
+    HEAD_BYTES,
+    SALT_BYTES,
+    TAG_BYTES,
+    Seal,
+    Ticket,
+)
 from megalfs.engine.net.peer.sinks import (
     GRANULE_BYTES,
     BaseReader,
@@ -36,7 +44,13 @@ from megalfs.engine.net.peer.sinks import (
     Receiver,
     Sink,
 )
-from megalfs.engine.net.sockets import abort, longer_send_queue, receive_exactly, set_receive_timeout
+from megalfs.engine.net.sockets import (
+    LONG_RUN_BYTES,
+    abort,
+    longer_send_queue,
+    receive_exactly,
+    set_receive_timeout,
+)
 from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.protocol.codec import DATA_FRAME_BYTES, Decoder, encode
 from megalfs.engine.protocol.messages import Data
@@ -93,6 +107,7 @@ class Lane:
         bases: the bases, if any, of the blob whose bytes come next.
         is_difference: whether the result of the last `fill` depends on a base.
         is_exposed: whether an on-path attacker could have changed the bytes.
+        is_long: whether the current run travels in long blocks. They cost the interpreter less, and take more memory.
     """
 
     def __init__(self, sock: socket.socket, *, is_exposed: bool = False) -> None:
@@ -101,6 +116,7 @@ class Lane:
         self.bytes_saved = 0
         self.bases: BaseReader | None = None
         self.is_difference = False
+        self.is_long = False
 
     def open(self) -> None:
         """Makes the socket blocking. The lane's thread calls this."""
@@ -167,7 +183,7 @@ class SealedLane(Lane):
         while view:
             if self._left:
                 count = min(len(view), len(self._left))
-                view[:count] = self._left[:count]
+                copy(view[:count], self._left[:count])
                 view, self._left = view[count:], self._left[count:]
             else:
                 view = view[self._read_block(view, progressed) :]
@@ -204,7 +220,9 @@ class SealedLane(Lane):
         self.sock.sendall(self._seal.seal(memoryview(octets), self._block), 0 if is_last else MORE)
 
     def send_file(self, fd: int, offset: int, size: int, bases: BaseReader | None = None) -> int:  # noqa: ARG002
-        count = os.preadv(fd, [self._plain[: min(size, BLOCK_BYTES_MAX)]], offset)
+        count = os.preadv(
+            fd, [self._plain[: min(size, BLOCK_BYTES_MAX if self.is_long else BLOCK_BYTES)]], offset
+        )
         if count:
             self.sock.sendall(self._seal.seal(self._plain[:count], self._block))
         return count
@@ -322,6 +340,9 @@ class ReceiveLane(threading.Thread):
         self._lane.bases = self._bases_of(message.manifest)
         # Report even small runs at once. Until a run has begun, the scheduler may give it to another peer.
         self._arriving(message.manifest, message.first, message.count)
+        receiver.is_long = (
+            message.size >= LONG_RUN_BYTES and type(self._lane) is not Lane and self._limiter.rate is None
+        )
         return receiver.receive(partial(self._fill, message.manifest), sink, message.first, message.count)
 
     def _fill(self, manifest_id: ManifestId, view: memoryview, progressed: Callable[[int], None]) -> None:
@@ -372,10 +393,13 @@ class SendLane(threading.Thread):
         *,
         limiter: Limiter,
         closed: Callable[[SendLane, MegalfsError | None], None],
+        is_wide: bool = False,
     ) -> None:
+        """`is_wide` says that the receiver accepts long blocks."""
         super().__init__(name="megalfs-send", daemon=True)
         self._lane = lane
         self._uploads = uploads
+        self._is_wide = is_wide
         self._limiter = limiter
         self._closed = closed
         self._stopping = threading.Event()
@@ -433,6 +457,7 @@ class SendLane(threading.Thread):
     def _send_file(self, upload: LaneUpload, fd: int) -> None:
         offset, end = upload.offset, upload.offset + upload.size
         block_bytes = SEND_BLOCK_BYTES if self._limiter.rate is None else GRANULE_BYTES // 8
+        self._lane.is_long = self._is_wide and upload.size >= LONG_RUN_BYTES
         while offset < end:
             wanted = min(block_bytes, end - offset)
             if offset + wanted == end:

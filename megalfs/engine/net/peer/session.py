@@ -23,7 +23,7 @@ from megalfs.engine.net.peer.sealed import Counts
 from megalfs.engine.net.sockets import round_trip_s
 from megalfs.engine.net.tasks import wait_at_most
 from megalfs.engine.protocol.codec import Decoder, encode
-from megalfs.engine.protocol.messages import Hello, Message, Refuse
+from megalfs.engine.protocol.messages import Call, Hello, Message, Refuse
 from megalfs.engine.protocol.meter import Meter
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.pipe import Pipe
@@ -61,9 +61,9 @@ class Control:
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         connection.attach(self._take, self._end)
 
-    def greet(self, hello: Hello) -> None:
-        """Sends our hello."""
-        self.connection.write(encode(hello))
+    def greet(self, hello: Hello, *calls: Call) -> None:
+        """Sends our hello, and the calls that do not wait for the peer's."""
+        self.connection.write(b"".join([encode(hello), *map(encode, calls)]))
 
     def refuse(self, error: MegalfsError) -> None:
         """Sends a refusal with its reason instead of a hello, and closes the connection."""

@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 # The size of one receive, hash call and write. Smaller and much larger sizes were slower. A chunk of the default
 # profile has at most 1 MiB. A larger chunk is a granule by itself.
 GRANULE_BYTES = 1 << 20
+# An encrypted lane's limit in a long run. Such runs occur only on fast links, where the interpreter's lock is scarce.
+LONG_GRANULE_BYTES = 4 << 20
 # A lane's granules start at this size and then double, so a lane that breaks early still delivers pieces.
 GRANULE_BYTES_FIRST = 128 << 10
 # Peers and clients wait for the pieces of a growing blob, so its granules shrink if one takes longer than this.
@@ -121,7 +123,7 @@ class GranuleBuffer:
         """The first `size` bytes. The buffer grows for a larger chunk, up to `CHUNK_BYTES_MAX`."""
         if size > len(self.view):
             self._free()
-            self._open(max(size, LONE_GRANULE_BYTES))
+            self._open(max(size, LONG_GRANULE_BYTES))
         return self.view[:size]
 
     def lone_share(self) -> int:
@@ -155,6 +157,7 @@ class Receiver:
         self._buffer = buffer
         self._progress = progress
         self._granule_bytes = GRANULE_BYTES_FIRST
+        self.is_long = False  # whether the next run may have long granules
         # The current run, and its verified pieces that are not reported yet.
         self._manifest_id: ManifestId
         self._end = self._batch_first = self._batch_count = self._batch_bytes = 0
@@ -176,6 +179,8 @@ class Receiver:
         self._interval_s = SHORT_RUN_S if is_short else REPORT_INTERVAL_S
         self._manifest_id, self._batch_first, self._end = manifest.id, first, first + count
         self._reported_at = time.monotonic()
+        if self._granule_bytes > LONE_GRANULE_BYTES and not self.is_long:
+            self._granule_bytes = GRANULE_BYTES
         try:
             if isinstance(manifest, Growing):
                 return self._receive_pieces(fill, sink, manifest, Run(first, count), has_claims=has_proofs)
@@ -226,6 +231,7 @@ class Receiver:
         bytes_max, took_s_max = (
             (self._buffer.lone_share(), LONE_GRANULE_S) if is_alone else (GRANULE_BYTES, GRANULE_S)
         )
+        bytes_max = LONG_GRANULE_BYTES if self.is_long and not is_alone else bytes_max
         size = self._granule_bytes // 2 if took_s > took_s_max else 2 * self._granule_bytes
         self._granule_bytes = min(max(size, GRANULE_BYTES_FIRST), bytes_max)
 

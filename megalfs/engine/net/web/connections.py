@@ -10,7 +10,7 @@ import threading
 import time
 from urllib.parse import urlsplit
 
-from megalfs.engine.protocol.pipe import FIRST_CONNECTIONS_MAX, Pipe, Trials
+from megalfs.engine.protocol.pipe import FIRST_CONNECTIONS_MAX, ConnectionTrials, Pipe
 
 CONNECTIONS_FIRST = 4
 CONNECTIONS_MAX = 32
@@ -21,7 +21,7 @@ class _Host:
     def __init__(self) -> None:
         self.used_at = time.monotonic()
         self.pipe = Pipe()
-        self.trials = Trials(fewest=CONNECTIONS_FIRST, most=CONNECTIONS_MAX, now=self.used_at)
+        self.trials = ConnectionTrials(fewest=CONNECTIONS_FIRST, most=CONNECTIONS_MAX, now=self.used_at)
         self.open = self.busy = 0  # connections; those with a request
         self.downloads = 0  # with a connection
 

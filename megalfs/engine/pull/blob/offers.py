@@ -312,7 +312,7 @@ async def ask_offers(calls: Calls, peer: HostPort, oid: Oid) -> list[Offer]:
 async def _ask_held(
     calls: Calls, peer: HostPort, oid: Oid, *, wants_manifest: bool = False
 ) -> tuple[NodeKey, Held]:
-    ask = partial(calls.ask_with_key, peer, "offers", WantedBlob(oid.raw, wants_manifest), Held)
+    ask = partial(calls.ask_ahead, peer, "offers", WantedBlob(oid.raw, wants_manifest), Held)
     try:
         key, held = await ask()
     except DisconnectedError:  # one corrupt lane ends a session, although its peer is still there

@@ -26,8 +26,8 @@ from megalfs.engine.pull.core.ranking import Candidate, Offer, PeerAnswer, rank
 
 ASKING, OFFERS, NOT_FOUND, NOT_YET, UNREACHABLE = PeerAnswer
 ANN, BOB = HostPort("ann", 7427), HostPort("bob", 7427)
-FALSE = Candidate(ManifestId(b"f" * 32), (ANN,), 1 << 30, None, True)
-TRUE = Candidate(ManifestId(b"t" * 32), (BOB,), 1 << 30, None, True)
+FALSE = Candidate(ManifestId(b"f" * 32), (ANN,), 1 << 30, None, True, seeders=(ANN,))
+TRUE = Candidate(ManifestId(b"t" * 32), (BOB,), 1 << 30, None, True, seeders=(BOB,))
 GROWING = Candidate(ManifestId(b"g" * 32), (), 1 << 30, None, False)
 VOUCHED = replace(TRUE, is_vouched=True)
 TICK_S = 0.25
