@@ -85,7 +85,6 @@ class Version:
             "PATH": os.environ["PATH"],
             "HOME": str(self.work / "home"),
             "PYTHONPATH": str(checkout),
-            "PYTHONPYCACHEPREFIX": str(work.parent / "bytecode"),
             "MEGALFS_DURABLE": "false",  # no rival waits for the disk
             "MEGALFS_HUB_UPSTREAM": f"http://{far}:{HUB_PORT}",
             "SSL_CERT_FILE": str(work / "cert.pem"),

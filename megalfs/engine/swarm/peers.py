@@ -13,7 +13,6 @@ import contextlib
 import logging
 import secrets
 import socket
-from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -175,7 +174,6 @@ class Peers:
         self._dialling: dict[tuple[str, int], asyncio.Task[Session]] = {}
         self._silent: dict[tuple[str, int], TemporaryError] = {}  # addresses whose last dial failed
         self._due_at: dict[tuple[str, int], float] = {}  # of running dials, and of overdue ones that failed
-        self._expected: Counter[HostPort] = Counter()  # the addresses that `expect` is dialling
         self._dial_s = 0.0  # duration of the slowest recent dial
         self._starter = Pool(1, thread_name_prefix="megalfs-start")
         self._reports = Reports(self._verified)
@@ -232,6 +230,11 @@ class Peers:
             if is_known and not session.is_closed:
                 return session
         return None
+
+    def is_far(self, place: HostPort) -> bool:
+        """Whether a connected node is so far that handshakes take longer than a short file."""
+        session = self._session_at(place)
+        return session is not None and session.pipe.first_connections() > 0
 
     def _dialled(self, place: tuple[str, int], task: asyncio.Task[Session]) -> None:
         self._dialling.pop(place, None)
@@ -292,12 +295,8 @@ class Peers:
         """
 
         async def prepare(peer: HostPort) -> None:
-            self._expected[peer] += 1
-            try:
-                with contextlib.suppress(MegalfsError):
-                    self.want_lanes(await self.connect(peer.host, peer.port), 1)
-            finally:
-                self._expected -= Counter([peer])
+            with contextlib.suppress(MegalfsError):
+                self.want_lanes(await self.connect(peer.host, peer.port), 1)
 
         for peer in peers:
             self._tasks.start(prepare(peer))
@@ -312,11 +311,7 @@ class Peers:
         is_welcome = control.peer != self.key.public and not self._banned and self._is_allowed(control.peer)
         calls = self.calls.ahead_for(place) if is_welcome else []
         is_far = Pipe(round_trip_s=round_trip_s(connection.socket)).first_connections() > 0
-        lane = (
-            asyncio.create_task(connection.again())
-            if is_welcome and is_far and self._expected[place]
-            else None
-        )
+        lane = asyncio.create_task(connection.again()) if calls and is_far and reach.is_named(place) else None
         try:
             greeted_at = self._loop.time()
             control.greet(self._hello(connection), *(each.call for each in calls))
