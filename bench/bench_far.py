@@ -160,7 +160,7 @@ class Scene:
         if row.source == "hub":
             return [], [f"hf://{MODEL}", "-o", "."]
         if row.source not in {"peer", "relay"}:
-            origin = "s3://bucket" if row.source == "bucket" else f"{row.source}://{far.address}/"
+            origin = "s3://bucket" if row.source == "bucket" else f"{row.source}://{far.address}/{name}"
             return self._nginx, [f"megalfs:{self.oid},name={name}", "--origin", origin]
         tracker = []
         if row.source == "relay":

@@ -167,7 +167,7 @@ class Far:
     def add_origin(self, node: Node, mbit: float, *, connection_rate: float = 1e9) -> list[int]:
         """An origin that limits each connection. Returns a list that gets the count of connections at each arrival."""
         self._origins.append(origin := Host(mbit * MBIT, LAN_RATE, rack=FAR))
-        trials, counts = ConnectionTrials(fewest=CONNECTIONS_FIRST, most=CONNECTIONS_MAX, now=0.0), []
+        trials, counts = ConnectionTrials(fewest=CONNECTIONS_FIRST, most=CONNECTIONS_MAX), []
         pipe = Pipe(connections=trials.count)
 
         def arrived(size: int) -> None:

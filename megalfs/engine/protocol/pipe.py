@@ -29,6 +29,8 @@ FIRST_CONNECTIONS_MAX: Final = 8
 RANGE_S: Final = 0.5
 """The duration of a range from a near origin. A slow origin then delivers the start of a file first."""
 RANGE_BYTES_MIN: Final = 256 * KIB
+RANGE_WINDOWS: Final = 4
+"""The length of a range from a far origin. A sender that paces its connections does not fill the gaps between them."""
 
 GAIN: Final = 1.15
 """Twice the connections must be this much faster."""
@@ -84,12 +86,13 @@ class Pipe:
         """The length of the next range from an origin that sends `rate` over all connections.
 
         Each range idles its connection for a round trip, so it must last several. Ranges shrink with the bytes that are
-        `left` to request, so that all connections end together.
+        `left` to receive, so that all connections end together.
         """
         each = rate / self.connections
         ahead = self.window_bytes(max(rate, FIRST_RATE)) / self.connections
-        size = min(max(each * RANGE_S, 2 * ahead), left / (2 * self.connections))
-        return int(min(max(size, ahead / 2, RANGE_BYTES_MIN), size_max))
+        size = min(each * RANGE_S, left / (2 * self.connections))
+        shortest = max(min(left / self.connections, RANGE_WINDOWS * ahead), ahead / 4, RANGE_BYTES_MIN)
+        return int(min(max(size, shortest), size_max))
 
 
 class ConnectionTrials:
@@ -99,14 +102,13 @@ class ConnectionTrials:
     noise may have faked a gain.
     """
 
-    def __init__(self, *, fewest: int, most: int, now: float) -> None:
+    def __init__(self, *, fewest: int, most: int) -> None:
         """`fewest` is the count at the start. Only refusals take the count below it."""
         self.count = self._fewest = fewest
         self._most = most
         self._before: tuple[int, float] | None = None  # the count and the rate, during a trial
         self._failures = 0  # trials in a row without gain
-        self._changed_at = self._resumes_at = self._arrived_at = now
-        self._refused_at = -math.inf
+        self._changed_at = self._resumes_at = self._arrived_at = self._refused_at = -math.inf
         self._bytes = self._arrivals = self._busy = 0
 
     def start_with(self, count: int) -> None:

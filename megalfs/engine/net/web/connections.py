@@ -21,7 +21,7 @@ class _Host:
     def __init__(self) -> None:
         self.used_at = time.monotonic()
         self.pipe = Pipe()
-        self.trials = ConnectionTrials(fewest=CONNECTIONS_FIRST, most=CONNECTIONS_MAX, now=self.used_at)
+        self.trials = ConnectionTrials(fewest=CONNECTIONS_FIRST, most=CONNECTIONS_MAX)
         self.open = self.busy = 0  # connections; those with a request
         self.downloads = 0  # with a connection
 

@@ -427,7 +427,7 @@ class Origin:
             if reply.status == 429 and isinstance(self._link, PausingLink) and self._link.takes_pause(reply):
                 raise OriginLimitError(reply, paused_s=math.inf)  # the swarm drops the origin
             pause_s = wanted_pause_s(reply)
-            if pause_s is None and self.share.open > self.share.count:
+            if pause_s is None and self.share.open > 1:
                 raise CrowdedError(f"{self.name} refused a further connection ({reply.status})")
             if not pauses_left or pause_s is None or pause_s > (self._link.pause_s_max or RETRY_AFTER_S_MAX):
                 if response.status == 429:

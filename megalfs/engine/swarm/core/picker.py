@@ -102,7 +102,7 @@ def origin_run_bytes(state: SwarmState, origin: Peer, rate: float, now: float) -
     """The shortest run for an origin that sends `rate`. Each run costs a round trip, which may exceed `run_s`."""
     params = state.params
     if not state.nodes():
-        return origin.pipe.range_bytes(rate, left=state.pieces.unasked_bytes, size_max=params.run_bytes_max)
+        return origin.pipe.range_bytes(rate, left=state.pieces.missing_bytes, size_max=params.run_bytes_max)
     size = rate * RANGE_S / max(params.lanes, origin.pipe.connections // 2)
     size = max(size, _trial_bytes(state, _link_rate(state, now)))
     return int(min(size, params.run_bytes_max, relay_bytes_max(state)))
@@ -144,7 +144,7 @@ def import_bytes(state: SwarmState, origin: Peer, rate: float) -> int:
     size_max = params.import_bytes_max
     if not state.leechers and state.pieces.unasked_bytes > params.import_tail_bytes:
         size_max = params.run_bytes_max
-    return origin.pipe.range_bytes(rate, left=state.pieces.unasked_bytes, size_max=size_max)
+    return origin.pipe.range_bytes(rate, left=state.pieces.missing_bytes, size_max=size_max)
 
 
 def relay_bytes_max(state: SwarmState) -> float:

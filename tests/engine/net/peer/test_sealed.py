@@ -9,6 +9,7 @@ import pytest
 
 from megalfs.engine.net.peer import sealed
 from megalfs.engine.net.peer.sealed import (
+    BLOCK_BYTES,
     BLOCK_BYTES_MAX,
     HEAD_BYTES,
     TAG_BYTES,
@@ -63,7 +64,7 @@ def test_vectors() -> None:
     late = Seal(ROOT, TICKET, SALT, sends=True)
     late._count = 1 << 20
     assert one(late, b"megalfs").hex() == "000000075e11907d525832a7d229374de9bb110609ba0bc5e48f7c"
-    (largest,) = seal(bytes(BLOCK_BYTES_MAX))
+    (largest,) = seal(bytes(BLOCK_BYTES))
     digest = "e93db3e149c792b517b99030abb58e44cd1198020a5ad6a04e751343bd36df78"
     assert hashlib.sha256(largest).hexdigest() == digest
 

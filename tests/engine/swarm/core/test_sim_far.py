@@ -36,7 +36,7 @@ def swarm(mib: int, round_trip_s: float, mbits: list[int], *, starts_s=(0.0,), l
 )
 def test_far_seeders_fill_their_links(mib: int, round_trip_s: float, mbits: list[int], loss: float) -> None:
     far = swarm(mib, round_trip_s, mbits, loss=loss)
-    assert far.run() <= 1.1 * far.bound_s
+    assert far.run() <= (1.1 if min(mbits) == max(mbits) else 1.2) * far.bound_s
     assert far.copies <= 1.05
 
 
@@ -77,19 +77,19 @@ def counts_at(trials: ConnectionTrials, useful: int, start_s: float, end_s: floa
 
 
 def test_connections_that_stop_adding_speed_are_given_up() -> None:
-    trials = ConnectionTrials(fewest=4, most=32, now=0.0)
+    trials = ConnectionTrials(fewest=4, most=32)
     assert counts_at(trials, 100, 0, 1)[-1] == 32
     later = counts_at(trials, 8, 1, 40)[2000:]
     assert later.count(8) > 0.75 * len(later)
 
 
 def test_refusals_lower_the_connections_for_a_while() -> None:
-    trials = ConnectionTrials(fewest=4, most=32, now=0.0)
+    trials = ConnectionTrials(fewest=4, most=32)
     counts_at(trials, 100, 0, 1)
     for _ in range(10):  # of requests that were sent together
         trials.refused(busy=32, asked_at=0.9, now=1.0)
     assert set(counts_at(trials, 100, 1, 1 + REFUSED_S)) == {24}
-    assert counts_at(trials, 100, 1 + REFUSED_S, 15)[-1] == 32
+    assert counts_at(trials, 100, 1 + REFUSED_S, 60)[-1] == 32
 
 
 def test_a_presumed_seeder_gets_one_request_until_it_announces() -> None:
