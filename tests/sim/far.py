@@ -33,6 +33,7 @@ class _Connection:
     unacked: int = 0
     clear_at: float = 0.0  # bytes arrive in order
     flow: Flow | None = None
+    is_stuck: bool = False  # its window has stopped growing
 
 
 @dataclass(slots=True, eq=False)
@@ -111,7 +112,8 @@ class _FarNetwork(Network):
 
     def _acked(self, host: Host, connection: _Connection, size: int) -> None:
         connection.unacked -= size
-        connection.window = min(connection.window + size, connection.way.window_max)
+        if not connection.is_stuck:
+            connection.window = min(connection.window + size, connection.way.window_max)
         self._send_far(host)
 
 
@@ -184,6 +186,11 @@ class Far:
         self._network.ways[origin, node.host] = _Way(lambda: pipe.connections, window_max, arrived)
         self.world.connect_origin(node, origin, pipe=pipe)
         return counts
+
+    def spoil_a_connection(self) -> None:
+        """Keeps one connection at 100 kB a round trip, as after a burst of losses."""
+        connection = next(iter(self._network.ways.values())).connections[0]
+        connection.window, connection.is_stuck = 100_000, True
 
     def run(self) -> float:
         """Returns the time at which the last leecher has the blob."""

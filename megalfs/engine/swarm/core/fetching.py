@@ -9,7 +9,7 @@ from __future__ import annotations
 from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.protocol.messages import Credit, Expecting
 from megalfs.engine.protocol.meter import Meter
-from megalfs.engine.protocol.pipe import SETTLE_ROUND_TRIPS
+from megalfs.engine.protocol.pipe import RANGE_S, SETTLE_ROUND_TRIPS
 from megalfs.engine.swarm.core.effects import Cancel, Fetch, PeerId
 from megalfs.engine.swarm.core.peer import GRANTS, NODE, Flight, Peer
 from megalfs.engine.swarm.core.picker import (
@@ -39,6 +39,7 @@ class Fetching:
         self._state = state
         self._mean_s: float | None = None
         self._last_s: dict[PeerId, float] = {}  # the duration of each peer's last run
+        self._fastest: dict[PeerId, float] = {}  # the rate of each origin's fastest run
         self._due: float | None = None
         self._unbegun: dict[Flight, Peer] = {}  # requests queued at nodes, oldest first
         self.rate = Meter(now)
@@ -56,6 +57,8 @@ class Fetching:
             self._fill(peer, now)
             if not self._state.pieces.unasked and not self._state.leechers and len(self._state.peers) > 1:
                 self._relieve(peer, now)
+            if not self._state.pieces.unasked and peer.kind is not NODE:
+                self._split(peer, now)
             if not peer.flights and not self._state.pieces.is_complete:
                 self._use_idle(peer, now)
             self._watch(peer, now)
@@ -165,6 +168,7 @@ class Fetching:
         for flight in list(peer.flights):
             self._release(peer, flight)
         self._last_s.pop(peer.id, None)
+        self._fastest.pop(peer.id, None)
 
     def give_back(self, peer: Peer) -> None:
         """Cancels all requests to this peer. Their pieces are wanted again."""
@@ -303,8 +307,12 @@ class Fetching:
         if not flight.has_begun:  # a run of an earlier pull had these pieces, and the answer is still to come
             peer.cancelled.append(flight.run)
         self._last_s[peer.id] = took_s = now - flight.asked_at
+        if flight.given_bytes:
+            self._state.effects.append(Cancel(peer.id, *flight.run))
         if took_s > 0:
-            size = self._state.pieces.bytes_of(flight.run)
+            size = self._state.pieces.bytes_of(flight.run) - flight.given_bytes
+            if peer.kind is not NODE:
+                self._fastest[peer.id] = max(self._fastest.get(peer.id, 0.0), size / took_s)
             peer.rate_used = size * (1 + len(peer.flights)) / took_s
             peer.longest_run_bytes = max(peer.longest_run_bytes, size)
         if not flight.is_granted:
@@ -448,6 +456,31 @@ class Fetching:
                     self._cancel(other, run)
                     self._ask(peer, run, now)
                     room, excess = room - bytes_of(run), excess - bytes_of(run)
+
+    def _split(self, origin: Peer, now: float) -> None:
+        """Gives the second half of a lagging range to a free connection, as often as that helps.
+
+        After a burst of losses, one connection can stay ten times as slow as the others.
+        """
+        pieces, pipe = self._state.pieces, origin.pipe
+        worth_s, fastest = RANGE_S + 2 * pipe.round_trip_s, self._fastest.get(origin.id, 0.0)
+        for flight in list(origin.flights):
+            age_s, left = now - flight.asked_at, sum([pieces.bytes_of(run) for run in flight.remaining])
+            if age_s < RANGE_S + SETTLE_ROUND_TRIPS * pipe.round_trip_s:
+                continue
+            rate = (pieces.bytes_of(flight.run) - flight.given_bytes - left) / age_s
+            while 0 < SLOWER_FACTOR * rate < fastest and len(origin.flights) < pipe.connections:
+                last = flight.remaining[-1]
+                if last.count < 2 or pieces.bytes_of(last) < rate * worth_s:
+                    break
+                half = pieces.provable_run(Run(last.end - last.count // 2, last.count // 2))
+                if half.first <= last.first or half.end != last.end:
+                    break
+                self._take_out(origin, flight, half)
+                flight.given_bytes += pieces.bytes_of(half)
+                self._ask(origin, half, now)
+        if 0 < len(origin.flights) < pipe.connections and fastest:
+            self._look_again(now + RANGE_S)
 
     def _outstanding(self, peer: Peer) -> int:
         bytes_of = self._state.pieces.bytes_of

@@ -56,6 +56,8 @@ class Flight:
         self.recalled_for: PeerId | None = None
         """The idle peer that gets the run if the recall is confirmed."""
         self.recalled_at = 0.0
+        self.given_bytes = 0
+        """The bytes at the end of an origin's run that other connections have taken over."""
 
 
 class Promise:

@@ -144,6 +144,9 @@ def import_bytes(state: SwarmState, origin: Peer, rate: float) -> int:
     size_max = params.import_bytes_max
     if not state.leechers and state.pieces.unasked_bytes > params.import_tail_bytes:
         size_max = params.run_bytes_max
+    if state.leechers:  # another node may take over, so ranges are not sized by a guess
+        each = max(rate * RANGE_S, 2 * origin.pipe.window_bytes(rate)) / origin.pipe.connections
+        size_max = min(size_max, max(int(each), params.run_bytes_initial))
     return origin.pipe.range_bytes(rate, left=state.pieces.missing_bytes, size_max=size_max)
 
 

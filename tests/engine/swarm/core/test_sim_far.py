@@ -54,7 +54,7 @@ def test_an_origin_on_a_full_link_keeps_few_connections(round_trip_s: float, los
     far = Far(200, round_trip_s=round_trip_s, loss=loss, is_growing=is_growing)
     counts = far.add_origin(far.add_leecher(), 200)
     assert far.run() <= 1.1 * far.bound_s
-    assert sorted(counts)[len(counts) // 2] <= 8
+    assert sorted(counts)[len(counts) // 2] <= (8 if round_trip_s < 0.2 else 16)
 
 
 @pytest.mark.parametrize("is_growing", [True, False])
@@ -64,6 +64,15 @@ def test_an_origin_that_limits_each_connection_gets_32(round_trip_s: float, is_g
     counts = far.add_origin(far.add_leecher(), 5000, connection_rate=4e6)
     assert far.run() <= far.world.size / (16 * 4e6) + 10 * round_trip_s
     assert max(counts) == 32
+
+
+@pytest.mark.parametrize("is_growing", [True, False])
+def test_the_range_of_a_lagging_connection_is_split(is_growing: bool) -> None:
+    far = Far(128, round_trip_s=0.24, is_growing=is_growing)
+    far.add_origin(far.add_leecher(), 200)
+    far.world.clock.at(1.0, far.spoil_a_connection)
+    assert far.run() <= 1.3 * far.bound_s
+    assert far.copies <= 1.02
 
 
 def counts_at(trials: ConnectionTrials, useful: int, start_s: float, end_s: float) -> list[int]:
