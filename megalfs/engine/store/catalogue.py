@@ -105,9 +105,10 @@ class Catalogue:
             found = self._present(_once(chain(found, near_files), manifest.oid), len(found) + COPIES_MAX)
             return self._present(_once(chain(found, others, shards), manifest.oid), len(found) + SHARDS_MAX)
 
-    def known(self, oids: Sequence[Oid]) -> tuple[set[Oid], set[Oid]]:
-        """Those of the blobs that are recorded, and those that are only found in a cache."""
-        unknown, found = self._store.index.unknown(oids) if oids else set(), self._found()
+    def known(self, oids: Sequence[Oid], *, may_be_foreign: bool) -> tuple[set[Oid], set[Oid]]:
+        """Those of the blobs that are recorded; with `may_be_foreign`, also those that are only found in a cache."""
+        unknown = self._store.index.unknown(oids) if oids else set()
+        found = self._found() if may_be_foreign else None
         return set(oids) - unknown, set() if found is None else set(filter(found.has, unknown))
 
     def open(self, oid: Oid, *, may_be_foreign: bool) -> OpenBlob | None:

@@ -44,6 +44,8 @@ class EarlierVersions:
         if version != self._version:
             self._version, self._files = version, self._read(version)
         versions = self._files
+        if path and not versions:  # a blob with a name of its own may be pulled into a tree's directory
+            versions, path = self._read(oid), ""
         same = [files[path] for files in versions if path in files]
         return same, (each for files in versions for each in files.values())
 

@@ -126,13 +126,12 @@ class SwarmBases:
 
     def _allowed(self, session: Session, oids: Iterable[Oid]) -> tuple[tuple[Oid, ...], bool]:
         """Those of the blobs that may serve as bases with a peer, and whether all of them are public."""
-        is_ours, others = (
-            self._peers.cluster.has(session.key),
-            [oid for oid in oids if oid != self._manifest.oid],
-        )
+        others = [oid for oid in oids if oid != self._manifest.oid]
         try:
-            recorded, foreign = self._catalogue.known(others)
-            here = (oid for oid in others if oid in recorded or (is_ours and oid in foreign))
+            recorded, foreign = self._catalogue.known(
+                others, may_be_foreign=self._peers.cluster.has(session.key)
+            )
+            here = (oid for oid in others if oid in recorded or oid in foreign)
             allowed = [oid for oid in here if self._may_read(session.key, oid)]
             del allowed[BASES_MAX if session.hello.differences else OLDER_BASES_MAX :]
             return tuple(allowed), all(oid in recorded and self._may_read(None, oid) for oid in allowed)

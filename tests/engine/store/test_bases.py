@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import zipfile
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -12,12 +14,14 @@ from helpers_store import MIB, make_store, published, random_bytes, safetensors_
 
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.stream import ACCESS_CHECK_S
 from megalfs.engine.protocol.names import NameRecord
 from megalfs.engine.publish.publish_tree import publish_tree
 from megalfs.engine.store.bases import OPEN_MAX, Bases
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.catalogue import COPIES_MAX, Catalogue
 from megalfs.engine.store.naming import sign_name
+from megalfs.engine.swarm.bases import SwarmBases
 from megalfs.errors import MegalfsError
 
 KIB = 1 << 10
@@ -216,6 +220,27 @@ def test_each_place_leads_to_the_same_tensor(store: Store, tmp_path: Path) -> No
         assert bases.oids == (parts[1].oid,)
         bases.close()
         assert bases.find(opened.fd, 0, 9) == (9, None)
+
+
+def test_a_base_ends_when_its_reader_is_removed_during_an_upload(store: Store, tmp_path: Path) -> None:
+    old, new = (published(store, tmp_path / f"v{i}", model(1000 * i, "ab")) for i in (1, 2))
+    readers, peers, session = {"peer", None}, Mock(), Mock(key="peer")
+
+    async def upload() -> None:
+        with patch.object(
+            asyncio.get_running_loop(), "time", side_effect=itertools.count(0, ACCESS_CHECK_S).__next__
+        ):
+            bases = SwarmBases(Catalogue(store), new, peers, lambda key, _: key in readers)
+            bases.offered(session, [old.oid])
+            assert (bases.sent_to(session).is_public, peers.seal.called) == (True, False)
+            readers.remove(None)
+            assert (bases.sent_to(session).is_public, peers.seal.called) == (False, True)
+            queued = bases.sent_to(session)
+            readers.remove("peer")
+            assert bases.sent_to(session) is None
+            assert not queued.read(old.oid, 0, memoryview(bytearray(9)))
+
+    asyncio.run(upload())
 
 
 def name_at(manifest: Manifest, offset: int) -> str:
