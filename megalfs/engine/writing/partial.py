@@ -515,6 +515,7 @@ class Partial:
         """The chunks that the next pull should recheck: verified chunks and unchecked candidates."""
         claimed = self.have.copy()
         claimed.bits |= self.candidates.bits
+        claimed.count = int(np.count_nonzero(claimed.bits))
         return claimed
 
     def _is_ours(self) -> bool:

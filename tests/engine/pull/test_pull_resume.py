@@ -151,6 +151,7 @@ def test_a_kill_with_a_part_of_most_chunks(scene: Scene) -> None:
     again = summary["bytes_fetched"] - (len(scene.content) - before)
     assert again <= 0.1 * before, f"{again} of {before} bytes came again"
     assert summary["bytes_reused"] >= 0.9 * before
+    assert summary["bytes_reused"] + summary["bytes_fetched"] <= 1.01 * len(scene.content)
     assert is_right(scene, node)
 
 
