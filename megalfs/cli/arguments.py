@@ -122,17 +122,6 @@ EXAMPLES = {
     "verify": "megalfs verify model.safetensors",
     "versions": "megalfs versions minilm",
 }
-# Command names from other programs, and their megalfs equivalents.
-SYNONYMS = {
-    **dict.fromkeys(("add", "upload", "push", "put"), "publish"),
-    **dict.fromkeys(("clone", "download", "fetch", "get"), "pull"),
-    **dict.fromkeys(("serve", "share"), "seed"),
-    **dict.fromkeys(("delete", "del", "remove"), "rm"),
-    **dict.fromkeys(("forget", "unseed", "unshare"), "unpublish"),
-    **dict.fromkeys(("dir", "files"), "ls"),
-    **dict.fromkeys(("start", "stop"), "node"),
-}
-COMMON = ("--root", "--persona", "--json", "--quiet", "--verbose", "--debug", "--help")
 
 
 def add_common(parser: argparse.ArgumentParser, *, is_main: bool = False) -> None:
@@ -225,13 +214,12 @@ def show_help(context: Context) -> int:
     return 0
 
 
-def near(word: str, known: Iterable[str]) -> str | None:
-    """A "did you mean" hint for `word`, or None."""
+def close_words(word: str, known: Iterable[str]) -> list[str]:
+    """The known words of which `word` may be a mistyped form."""
     from difflib import get_close_matches
 
-    known = list(known)
-    found = [SYNONYMS[word]] if SYNONYMS.get(word) in known else get_close_matches(word, known, n=2)
-    return f"did you mean {' or '.join(found)}?" if found else None
+    bare = {each.lstrip("-"): each for each in known}  # the dashes would make all flags alike
+    return [bare[each] for each in get_close_matches(word.lstrip("-").lower(), bare, n=2, cutoff=0.74)]
 
 
 def add_many(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from megalfs.cli.arguments import add_command, add_group, add_sharing, may_be_empty, near
+from megalfs.cli.arguments import add_command, add_group, add_sharing, close_words, may_be_empty
 from megalfs.errors import ConfigError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ _RPC_KEYS = frozenset({"ethereum", "ipfs", "bitcoin"})  # providers put API keys
 
 def add_commands(commands: Commands) -> None:
     """Adds the commands of this family."""
-    actions = add_group(commands, "config", "the settings")
+    actions = add_group(commands, "config", "show and change the settings")
     show = add_command(
         actions, "show", _show, "every setting: what it means, its value, and where that comes from"
     )
@@ -114,9 +114,9 @@ def _known(key: str) -> str:
 
     name = key.lower().replace("-", "_").removeprefix("megalfs_")
     if name not in KEYS:
-        raise ConfigError(
-            f"unknown key {key!r}", hint=near(name, KEYS) or "`megalfs config show` lists every key"
-        )
+        close = " or ".join(close_words(name, KEYS))
+        hint = f"did you mean {close}?" if close else "megalfs config show lists every key"
+        raise ConfigError(f"unknown key {key!r}", hint=hint)
     return name
 
 

@@ -10,7 +10,6 @@ import errno
 import gc
 import io
 import os
-import re
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -20,8 +19,9 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
-from megalfs.cli import persona, petnames
-from megalfs.cli.arguments import COMMON, add_common, may_be_empty, near, show_help
+from megalfs.cli import hints, persona, petnames
+from megalfs.cli.arguments import add_common, may_be_empty, show_help
+from megalfs.cli.help import FIRST_STEPS, LAST_WORDS, help_text
 from megalfs.cli.limits import save_address_space
 from megalfs.cli.ui import Ui
 from megalfs.errors import MegalfsError, UsageError, shortage
@@ -37,7 +37,7 @@ EXIT_INTERRUPTED = 130  # 128 + SIGINT
 EXIT_PIPE = 141  # 128 + SIGPIPE: broken pipe on stdout
 EXIT_TERMINATED = 143  # 128 + SIGTERM
 
-# The modules that define commands, in the order of the help.
+# The modules that define commands.
 FAMILIES = {
     "publish": ("publish",),
     "unpublish": ("unpublish",),
@@ -59,13 +59,6 @@ FAMILIES = {
     "mango": ("mango",),
 }
 
-EPILOG = """\
-exit codes: 0 ok, 1 unexpected, 2 usage, 3 not found, 4 integrity,
-5 temporary (no peers, time-out), 6 no space, 7 not authorised, 8 busy,
-9 partial, 10 signature or policy refused, 11 origin refused,
-130, 141, 143 signals
-"""
-
 
 class _Terminated(KeyboardInterrupt):
     """SIGTERM, raised where a command runs; no `except Exception` catches it."""
@@ -77,9 +70,12 @@ class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise UsageError(message, hint=f"{self.prog} --help")
 
+    def format_help(self) -> str:
+        return help_text(self)
+
     def _check_value(self, action: argparse.Action, value: object) -> None:
         if isinstance(action.choices, dict) and value not in action.choices:  # a command
-            hint = near(str(value), action.choices) or f"{self.prog} --help lists all"
+            hint = hints.for_command(str(value), self, make_parser())
             raise UsageError(f"no such command: {self.prog} {value}", hint=hint)
         super()._check_value(action, value)
 
@@ -133,7 +129,8 @@ def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
         if hasattr(args, "intermixed"):
             unknown = _take_intermixed(args, unknown)
         if unknown:
-            raise _unrecognised(args.parser, unknown)
+            hint = hints.for_flag(unknown[0], args.parser)
+            raise UsageError(f"unrecognized arguments: {' '.join(unknown)}", hint=hint)
         ui = Ui(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose, is_debug=args.debug)
         from megalfs.cli.context import Context
 
@@ -161,15 +158,6 @@ def _take_intermixed(args: argparse.Namespace, unknown: Sequence[str]) -> list[s
     return [word for word in unknown if word.startswith("-")]
 
 
-def _unrecognised(parser: argparse.ArgumentParser, unknown: Sequence[str]) -> UsageError:
-    help_ = f"{parser.prog} --help"
-    flags = [*re.findall(r"--[a-z][a-z-]+", parser.format_usage()), *COMMON]
-    meant = near(unknown[0].partition("=")[0], flags) if unknown[0].startswith("-") else None
-    return UsageError(
-        f"unrecognized arguments: {' '.join(unknown)}", hint=f"{meant} {help_} lists all" if meant else help_
-    )
-
-
 def _unexpected(ui: Ui, error: Exception) -> int:
     """Reports a shortage or an unusable path (too long, or no permission) as such, and anything else as a bug."""
     known: MegalfsError | None = shortage(error)
@@ -188,7 +176,11 @@ def _unexpected(ui: Ui, error: Exception) -> int:
 def _run(run: Callable[[Context], int], context: Context) -> int:
     signal.signal(signal.SIGTERM, _raise_terminated)
     petnames.resolve_key_names(context)
-    code = run(context)
+    try:
+        code = run(context)
+    except MegalfsError as error:
+        error.hint = error.hint and hints.fitted(error.hint, context.args.parser)
+        raise
     sys.stdout.flush()  # a broken pipe is still handled here
     return code
 
@@ -207,8 +199,8 @@ def make_parser(command: str = "") -> argparse.ArgumentParser:
     """The parser of all commands. For a known `command` it leaves out the other families, which take 30 ms to load."""
     parser = _Parser(
         prog="megalfs",
-        description="Distribute large files through a verified swarm. To begin: megalfs seed FILE",
-        epilog=EPILOG,
+        description=FIRST_STEPS,
+        epilog=LAST_WORDS,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 Fields: TypeAlias = "dict[str, object]"
 
 WATCH_INTERVAL_S = 1.0
+_TIERS = {"host": "this machine", "rack": "same rack", "zone": "same zone", "far": "another zone"}
 
 
 def show_status(context: Context) -> int:
@@ -135,7 +136,7 @@ def _pulls(root: Root) -> list[Fields]:
 def _moved(state: Fields, name: str) -> str:
     """The file bytes transferred, and the bytes on the wire if those were fewer."""
     size, wire = _number(state, name), _number(state, f"{name}_wire")
-    return f"{size_text(size)} in {size_text(wire)}" if 0 < wire < size else size_text(size)
+    return f"{size_text(size)} ({size_text(wire)} on the wire)" if 0 < wire < size else size_text(size)
 
 
 def _lines(state: Fields) -> list[str]:
@@ -212,16 +213,21 @@ def _swarm_line(swarm: Fields, name: str) -> str:
     return f"{name} {share_text(held, pieces)} of {size_text(_number(swarm, 'size'))}, {_pace(swarm)}"
 
 
+def _rates(fields: Fields) -> str:
+    down, up = (rate_text(_number(fields, name), 1) for name in ("rate_in", "rate_out"))
+    return f"receiving {down}, sending {up}"
+
+
 def _pace(swarm: Fields) -> str:
-    rates = f"in {rate_text(_number(swarm, 'rate_in'), 1)} out {rate_text(_number(swarm, 'rate_out'), 1)}"
-    eta = f" eta {time_text(_number(swarm, 'eta_s'))}" if swarm.get("eta_s") is not None else ""
+    rates = _rates(swarm)
+    eta = f", eta {time_text(_number(swarm, 'eta_s'))}" if swarm.get("eta_s") is not None else ""
     return rates + eta
 
 
 def _peer_line(peer: Fields) -> str:
-    rates = f"in {rate_text(_number(peer, 'rate_in'), 1)} out {rate_text(_number(peer, 'rate_out'), 1)}"
-    rejected = f" rejected={peer['rejected']}" if peer.get("rejected") else ""
-    return f"  {peer['peer']} {peer['tier']} {rates}{rejected}"
+    rates = _rates(peer)
+    rejected = f", rejected={peer['rejected']}" if peer.get("rejected") else ""
+    return f"  {peer['peer']} ({_TIERS.get(str(peer['tier']), peer['tier'])}): {rates}{rejected}"
 
 
 def _each(fields: Fields, name: str) -> list[Fields]:

@@ -42,6 +42,9 @@ class Digest(Struct, frozen=True, order=True, gc=False):
     def __str__(self) -> str:
         return self.raw.hex()
 
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.raw.hex()!r})"
+
 
 class Oid(Digest, frozen=True):
     """SHA-256 of all bytes of a blob."""

@@ -144,7 +144,10 @@ def test_status_shows_the_bytes_on_the_wire() -> None:
         "uptime_s": 5, "blobs": 1, "sessions": 1, "bytes_out": 9 * MIB, "bytes_out_wire": 6 * MIB,
         "bytes_in": 30 * MIB, "bytes_in_wire": 20 * MIB,
     }  # fmt: skip
-    assert "sent 9.0 MiB in 6.0 MiB, received 30.0 MiB in 20.0 MiB" in status._lines(state)[1]
+    assert (
+        "sent 9.0 MiB (6.0 MiB on the wire), received 30.0 MiB (20.0 MiB on the wire)"
+        in status._lines(state)[1]
+    )
     assert status._lines(state | {"bytes_in_wire": 30 * MIB})[1].endswith("received 30.0 MiB")
 
 
