@@ -27,6 +27,7 @@ from megalfs.engine.net import reach
 from megalfs.engine.net.limiter import RateLimiter
 
 LARGE = (".safetensors", ".bin", ".gguf")
+OLLAMA_TEMPLATE = b"Q: {{ .Prompt }}"
 OWNER, READER = "hf_owner", "hf_reader"
 """Tokens: the owner may read everything, and the reader may read gated repositories."""
 BLOCK_BYTES = 64 << 10
@@ -304,6 +305,8 @@ class _Handler(BaseHTTPRequestHandler):
                     if name.startswith("models/") and (not each.is_private or self._token == OWNER)
                 ]
             )
+        elif found := re.match(r"/v2/([^/]+/[^/]+)/(manifests|blobs)/(.+)", parts.path):
+            self._for_ollama(*found.groups())
         elif parts.path.startswith("/cdn/"):
             self._send_signed(parts.path, parts.query)
         elif found := re.match(
@@ -324,6 +327,26 @@ class _Handler(BaseHTTPRequestHandler):
             self._send_file(repository.files[unquote(found[3])], {"X-Repo-Commit": repository.commit})
         else:
             self._fail(404, "", "not found")
+
+    def _for_ollama(self, name: str, route: str, asked: str) -> None:
+        """The registry of the Hub's page "Use Ollama with any GGUF Model", in Docker's manifest format 2."""
+        if not self.headers.get("User-Agent", "").startswith("ollama/"):
+            self._fail(404, "", "not found")  # as a mirror, so that a node chooses llama.cpp's file itself
+        elif (repository := self._repository("models", name, "main")) is not None:
+            made = {"config": b'{"model_format": "gguf"}', "template": OLLAMA_TEMPLATE}
+            tagged = [file.content for path, file in repository.files.items() if asked in path]
+            layers = {
+                kind: {
+                    "mediaType": f"application/vnd.ollama.image.{kind}",
+                    "digest": f"sha256:{hashlib.sha256(content).hexdigest()}",
+                    "size": len(content),
+                }
+                for kind, content in [*made.items(), *(("model", each) for each in tagged)]
+            }
+            if route == "blobs":
+                self._send(200, {}, next(made[kind] for kind in made if layers[kind]["digest"] == asked))
+            else:
+                self._json({"schemaVersion": 2, "config": layers.pop("config"), "layers": [*layers.values()]})
 
     def _live(self, path: str) -> None:
         """Sends a state, or one event of a stream that stays open while the job runs."""

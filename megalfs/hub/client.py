@@ -22,6 +22,7 @@ from msgspec import Raw, Struct, field
 from msgspec.structs import replace
 
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.authorities import CertificateError
 from megalfs.engine.net.web.http import (
     REDIRECTS_MAX,
     HttpClient,
@@ -249,9 +250,13 @@ class Hub(Struct, frozen=True):
 
     def quantized(self, repo: HfRepo, tag: str) -> Reply:
         """Resolves a tag to a GGUF file, as llama.cpp before 2026 does. Other user agents get a list of layers."""
-        url = f"{self.url}/v2/{repo.name}/manifests/{quote(tag, safe='')}"
-        headers = {**self.headers, "User-Agent": "llama-cpp", "Accept": "application/json"}
-        return self._asked(lambda: self._client.get(url, bytes_max=INFO_BYTES_MAX, headers=headers))
+        asking = {"User-Agent": "llama-cpp", "Accept": "application/json"}
+        return self.of_registry(repo, f"manifests/{quote(tag, safe='')}", asking)
+
+    def of_registry(self, repo: HfRepo, path: str, headers: Mapping[str, str]) -> Reply:
+        """A manifest or a small blob from the Hub's routes for container registries."""
+        url, sent = f"{self.url}/v2/{repo.name}/{path}", {**self.headers, **headers}
+        return self._asked(lambda: self._client.get(url, bytes_max=INFO_BYTES_MAX, headers=sent))
 
     def post(self, path: str, body: bytes, kind: str) -> Reply:
         """Like `ask`, for requests that do not fit into a URL. `kind` is the body's media type."""
@@ -296,8 +301,12 @@ class Hub(Struct, frozen=True):
                     return reply
                 pause_s = max(pause_s, wanted_pause_s(reply) or 0.0)
                 raise _refusal(reply, shown_url(reply.url), has_token=bool(self.token))
-            except (HubLimitError, TemporaryError):
-                if not tries_left or time.monotonic() + pause_s > until:
+            except (HubLimitError, TemporaryError) as error:
+                if (
+                    isinstance(error, CertificateError)
+                    or not tries_left
+                    or time.monotonic() + pause_s > until
+                ):
                     raise
             time.sleep(pause_s)
             pause_s *= 2
@@ -378,7 +387,9 @@ def _refusal(reply: Reply, url: str, *, has_token: bool) -> MegalfsError:
     if reply.status in {401, 403}:
         hint = "ask for access on its page" if has_token else "set HF_TOKEN, or run hf auth login"
         # The Hub answers alike for private and missing repositories, and may send no error code.
-        if reply.status == 401 and reply.header("X-Error-Code") != "GatedRepo":
+        if reply.status == 401 and has_token and not reply.header("X-Error-Code"):
+            hint = "the Hub refuses your token: set a new HF_TOKEN, or run hf auth login, or hf auth logout"
+        elif reply.status == 401 and reply.header("X-Error-Code") != "GatedRepo":
             hint = f"check the name; if it is private, {hint}"
         return HubClosedError(line, reply, hint=hint)
     if reply.status in {404, 410}:

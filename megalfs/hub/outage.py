@@ -17,6 +17,7 @@ from collections.abc import Callable
 from copy import copy
 from typing import TypeVar
 
+from megalfs.engine.net.authorities import CertificateError
 from megalfs.engine.net.web.http import NoConnectionError
 from megalfs.engine.net.web.webseed import LIMIT_S_MAX, wanted_pause_s
 from megalfs.errors import MegalfsError, TemporaryError
@@ -66,7 +67,10 @@ class Outage:
         self._away_until, self._unanswered, self._probe_at = now + AWAY_S, path, now + PROBE_S
         self._brief_until = self._brief_until or now + BRIEF_S
         self.is_hanging(error)
-        log.warning("%s; until the Hub is back, this node uses its cached answers", error)
+        if isinstance(error, CertificateError):
+            log.warning("%s", error.line)
+        else:
+            log.warning("%s; until the Hub is back, this node uses its cached answers", error)
         if isinstance(error, HubHangError) and not isinstance(error, HubDropError):
             late = threading.Thread(target=ask_late, args=(HANG_S,), name="megalfs-late", daemon=True)
             late.start()
@@ -93,12 +97,12 @@ class Outage:
     def retry_s(self) -> float:
         """How long a pull tries again after a failure. It does not wait on a machine that is plainly offline."""
         is_offline = isinstance(self.cause, NoConnectionError) and not self._has_answered
-        return 0.0 if is_offline else BRIEF_S
+        return 0.0 if is_offline or isinstance(self.cause, CertificateError) else BRIEF_S
 
     def check_here(self, hub: Hub) -> None:
         """Raises TemporaryError during the backoff. After a server error, it carries the Hub's answer."""
         if self.is_away:
-            if isinstance(cause := self.cause, HubFailureError):
+            if isinstance(cause := self.cause, HubFailureError | CertificateError):
                 raise copy(cause)
             raise TemporaryError(f"{hub.url} did not answer a moment ago")
 
@@ -110,7 +114,7 @@ class Outage:
         """
         if not self.is_away:
             return True
-        if isinstance(self.cause, NoConnectionError | HubDropError):
+        if isinstance(self.cause, NoConnectionError | HubDropError | CertificateError):
             return False
         if (began := time.monotonic()) < self._files_hang_until and not insists:
             return False
@@ -160,6 +164,8 @@ class Outage:
         while True:
             try:
                 return ask()
+            except CertificateError:
+                raise
             except (HubLimitError, TemporaryError) as error:
                 reply = error.reply if isinstance(error, HubLimitError | HubFailureError) else None
                 if reply is not None and (pause_s := wanted_pause_s(reply)) is not None:

@@ -8,33 +8,17 @@ into a memory BIO, and one call of the file that `http.client` reads takes all r
 from __future__ import annotations
 
 import io
-import os
 import socket
 import ssl
-import threading
-from functools import lru_cache
 from typing import TYPE_CHECKING
+
+from megalfs.engine.net.authorities import refusal
+from megalfs.engine.net.authorities import system_context as system_context
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
 RECEIVE_BYTES = 256 << 10  # sixteen records a system call
-_loading = threading.Lock()
-
-
-def system_context() -> ssl.SSLContext:
-    """The shared client context that trusts the system's authorities. It is renewed when they change.
-
-    OpenSSL 3.0 needs about 70 ms of CPU time to load them.
-    """
-    paths = ssl.get_default_verify_paths()  # obeys SSL_CERT_FILE and SSL_CERT_DIR
-    with _loading:
-        return _context_of(*((path, os.stat(path).st_ctime_ns) for path in paths[:2] if path))  # noqa: PTH116
-
-
-@lru_cache(maxsize=1)
-def _context_of(*_authorities: tuple[str, int]) -> ssl.SSLContext:
-    return ssl.create_default_context()
 
 
 class TlsSocket:
@@ -50,7 +34,7 @@ class TlsSocket:
 
         Raises:
             OSError: the peer disconnected.
-            ssl.SSLError: the peer's certificate is not for `hostname`.
+            CertificateError: the peer's certificate is not trusted for `hostname`.
         """
         self._sock = sock
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -58,8 +42,10 @@ class TlsSocket:
         self._block = memoryview(bytearray(RECEIVE_BYTES))
         try:
             self._shake_hands()
-        except OSError:
+        except OSError as error:
             sock.close()
+            if hostname is not None and (refused := refusal(hostname, error)) is not None:
+                raise refused from error
             raise
 
     @property

@@ -53,7 +53,7 @@ class PublicRepo(Struct, frozen=True):
         return set()
 
     def _first_section(self, body: bytes, lines_max: int) -> list[str]:
-        context = ssl.create_default_context(cafile=self.ca_file or None)
+        context = ssl.create_default_context(cafile=self.ca_file) if self.ca_file else None
         headers = {"Content-Type": "application/x-git-upload-pack-request", "Git-Protocol": "version=2"}
         lines: list[str] = []
         with (

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 
 from megalfs.engine.net import reach
+from megalfs.engine.net.authorities import named_paths, trust
 from megalfs.engine.net.web.routes import Route
 from megalfs.errors import ConfigError
 from megalfs.git.lfs_settings import LfsSettings, is_true, own_environ, without_login
@@ -98,17 +99,12 @@ def _context(
     if is_verified and not any((*authorities, *certificate)):
         return None
     file, directory = authorities
-    believed = [Path(file)] if file else sorted(Path(directory).iterdir()) if Path(directory).is_dir() else []
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    for path in believed if directory or file else []:
-        with suppress(OSError, ValueError):  # an empty file is a ValueError
-            content = path.read_bytes()
-            # CA bundles may have UTF-8 comments, and Notepad adds a byte order mark.
-            context.load_verify_locations(
-                cadata=content.decode("ascii", "ignore") if b"-----BEGIN" in content else content
-            )
-    if not context.cert_store_stats()["x509"]:  # git-lfs also ignores a missing file silently
+    # git-lfs also ignores a missing file silently.
+    if not ((file or directory) and trust(context, Path(file or directory))):
         context.load_default_certs()
+        for path in named_paths():
+            trust(context, Path(path))
     if not is_verified:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if all(certificate):

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from megalfs.engine.disk.files import write_atomic
 from megalfs.engine.net import reach
+from megalfs.engine.net.authorities import CertificateError
 from megalfs.engine.net.threads import for_asker, in_daemon_thread
 from megalfs.engine.net.web.webseed import OriginLimitError
 from megalfs.engine.node.http.bodies import read_body
@@ -59,6 +60,7 @@ from megalfs.hub.client import (
 )
 from megalfs.hub.core.values import MASK, CachedCommit, HfRepo, best_of, is_commit, is_provisional, merged
 from megalfs.hub.others import ALONE, Others, found_models
+from megalfs.hub.proxy import ollama
 from megalfs.hub.proxy.data_sets import DataSetFiles
 from megalfs.hub.proxy.files import FileBlock, HubFiles
 from megalfs.hub.proxy.forwarding import (
@@ -150,6 +152,9 @@ class HubGateway:
             web.get("/v1/reconstructions/{hash}", reconstruction),
             web.get("/v2/reconstructions/{hash}", self._for_clients(_has_no_such_version)),
             web.get("/v2/{repo:.+?}/manifests/{tag}", self._for_clients(self._quantized)),
+            web.get(
+                "/v2/{repo:.+?}/blobs/{digest}", self._for_clients(lambda r: ollama.blob(r, self._hub(r)))
+            ),
             *(web.get(path, self._for_clients(self._forward_stream)) for path in STREAMS),
             *(web.get(path, self._for_clients(self._forward)) for path in FORWARDED_GETS),
             *(web.post(path, self._for_clients(self._forward)) for path in FORWARDED_POSTS),
@@ -237,8 +242,8 @@ class HubGateway:
 
         `huggingface_hub` tries again after a lost connection. Other programs fail at once.
         """
-        if isinstance(error, HubFailureError):
-            return True
+        if isinstance(error, HubFailureError | CertificateError):
+            return error.is_retryable
         return self._outage.is_brief and "hf_hub/" in request.headers.get("User-Agent", "")
 
     async def _outlasting(self, handler: Handler, request: web.Request) -> web.StreamResponse:
@@ -478,6 +483,7 @@ class HubGateway:
     ) -> web.StreamResponse:
         """Sends a file, or the requested range of it."""
         file = wanted.file
+        headers |= ollama.own_location(request)
         span = range_of(request, file.size, etag=f'"{file.etag}"')
         is_resuming = request.headers.get("Range", "").endswith("-") and not keeps_all_bytes(request)
         # A client that gets 200 in answer to a Range drops the bytes that it has. The others got only proven ones.
@@ -492,6 +498,8 @@ class HubGateway:
         return await self._send(request, wanted, span, headers, 206)
 
     async def _quantized(self, request: web.Request) -> web.StreamResponse:
+        if ollama.is_ollama(request):
+            return await ollama.manifest(request, self._hub(request))
         hub, repo, tag = (
             self._hub(request),
             HfRepo.parse(request.match_info["repo"]),

@@ -1,4 +1,4 @@
-"""llama.cpp, the Hub's JavaScript client, wget and aria2, unmodified, get their models from a node."""
+"""llama.cpp, Ollama, the Hub's JavaScript client, wget and aria2, unmodified, get their models from a node."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from threading import Event
 import pytest
 from hf_clients import hf_client
 from hub_nodes import oid_of
+from machines import Lan
 from processes import RUN_S_MAX, Megalfs, environment
 from real import parts
-from stand_in_hub import StandInHub, StoredFile
+from real.isolated import inside, isolated, wait_for_port  # noqa: F401 - a fixture
+from stand_in_hub import OLLAMA_TEMPLATE, StandInHub, StoredFile
 
 from megalfs.engine.net.limiter import RateLimiter
 from megalfs.engine.node.http.signs_of_life import LIFE_S
@@ -166,6 +168,25 @@ def test_llama_cpp_keeps_no_error_message(
     assert llama("bob", node) is None
     upstream.is_down = False
     assert llama("bob", new_node("cy")) == [model]
+
+
+def test_ollama_pulls_through_a_node(isolated: Lan, model: bytes) -> None:  # noqa: F811 - the fixture
+    """The LAN has no way out, since Ollama may contact its makers."""
+    ollama, ann, hub = parts.need(parts.OLLAMA) / "ollama", isolated["ann"], StandInHub()
+    hub.add("acme/tiny", {"tiny-Q4_K_M.gguf": model + bytes(32), "tiny-Q8_0.gguf": model})
+    with ExitStack() as stack:
+        inside(ann, lambda: stack.enter_context(hub.running()))
+        ann.environ |= {"MEGALFS_HUB_UPSTREAM": hub.url, "OLLAMA_NO_CLOUD": "1"}
+        ann.start("megalfs node start", until="serving")
+        ann.start(f"{ollama} serve")
+        wait_for_port(ann, 11434)
+        name = "127.0.0.1:7427/acme/tiny:Q8_0"
+        for _ in range(2):
+            ann.ok(f"{ollama} pull --insecure {name}")
+            assert (ann.home / f".ollama/models/blobs/sha256-{oid_of(model)}").read_bytes() == model
+            assert ann.ok(f"{ollama} show --template {name}").out.strip() == OLLAMA_TEMPLATE.decode()
+            ann.ok(f"{ollama} rm {name}")
+    assert hub.bytes_sent == len(model)
 
 
 def test_the_javascript_client_waits_for_late_bytes(

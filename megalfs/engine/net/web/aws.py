@@ -8,17 +8,22 @@ that expire. Only this module imports boto3, which takes a third of a second.
 from __future__ import annotations
 
 import os
+import ssl
+import tempfile
 import threading
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import IO, Any, TypeAlias
 
 import boto3  # type: ignore[import-untyped]
 import botocore.session  # type: ignore[import-untyped]
 from botocore import UNSIGNED
 from botocore.config import Config  # type: ignore[import-untyped]
 from botocore.exceptions import ClientError  # type: ignore[import-untyped]
+from botocore.httpsession import where  # type: ignore[import-untyped]
+
+from megalfs.engine.net.authorities import VARIABLES, named_paths, system_context
 
 Client: TypeAlias = Any  # boto3 makes its methods at run time, from Amazon's description of S3
 
@@ -37,7 +42,9 @@ def connect(bucket: str) -> Client:
     """A client for the bucket's region. It signs if there are credentials. Raises botocore's errors."""
     environ = os.environ  # noqa: TID251 - where every program that speaks S3 looks
     variables = tuple(
-        sorted(each for each in environ.items() if each[0].startswith("AWS_") or each[0] == "HOME")
+        sorted(
+            each for each in environ.items() if each[0].startswith("AWS_") or each[0] in {"HOME", *VARIABLES}
+        )
     )
     with _lock:
         session = _session(variables, _files_changed_at(dict(variables)))
@@ -85,6 +92,8 @@ def _session(variables: tuple[tuple[str, str], ...], _changed_at: tuple[int, ...
     session, environ = botocore.session.Session(), dict(variables)
     if not (_is_instance() or session.get_config_variable("ec2_metadata_service_endpoint")):
         session.get_component("credential_provider").remove("iam-role")
+    if named_paths() and not session.get_config_variable("ca_bundle"):
+        session.set_config_variable("ca_bundle", f"/proc/self/fd/{_bundle(system_context()).fileno()}")
     region = environ.get("AWS_REGION") or session.get_config_variable("region") or REGION
     return boto3.session.Session(botocore_session=session, region_name=region)
 
@@ -112,6 +121,16 @@ def _client(session: boto3.session.Session, region: str | None, *, is_signed: bo
     checksums = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")  # noqa: TID251 - as above
     config = config.merge(Config(request_checksum_calculation=checksums.lower()))
     return session.client("s3", region_name=region, config=config)
+
+
+@cache  # a client may open the file at any later time
+def _bundle(context: ssl.SSLContext) -> IO[bytes]:
+    """A file without a name that has our authorities and boto3's own. boto3 takes only one file."""
+    file = tempfile.TemporaryFile()  # noqa: SIM115 - for the life of the process
+    ours = map(ssl.DER_cert_to_PEM_cert, context.get_ca_certs(binary_form=True))
+    file.write("".join(ours).encode() + Path(where()).read_bytes())
+    file.flush()
+    return file
 
 
 def _is_instance() -> bool:

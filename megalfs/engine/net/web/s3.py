@@ -29,6 +29,7 @@ from msgspec import Struct
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.formats.manifest_fields import MANIFEST_BYTES_MAX
 from megalfs.engine.net import reach, socks
+from megalfs.engine.net.authorities import refusal
 from megalfs.engine.net.extras import add_packages
 from megalfs.engine.net.web.signed_urls import sign_with
 from megalfs.engine.protocol.names import NAME_RECORD_BYTES_MAX
@@ -258,7 +259,7 @@ def _mapped(shown: str) -> Iterator[None]:
         endpoint = urlsplit(str(error.kwargs["endpoint_url"]))
         raise TemporaryError(f"{shown}: cannot reach {endpoint.scheme}://{endpoint.netloc}") from error
     except (exceptions.ConnectionError, exceptions.HTTPClientError) as error:
-        raise TemporaryError(f"{shown}: {error}") from error
+        raise refusal(shown, error) or TemporaryError(f"{shown}: {error}") from error
     except exceptions.IncompleteReadError as error:
         raise TemporaryError(f"{shown}: {error}") from error
     except KeyError as error:  # boto3 takes a login or maintenance page with status 200 for an answer

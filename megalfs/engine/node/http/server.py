@@ -10,12 +10,15 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from aiohttp import web
+from yarl import URL
 
 from megalfs.engine.node.front_door import HttpProtocol
 from megalfs.engine.node.http.connection import Budget, HttpConnection
 from megalfs.engine.node.http.routes import make_app
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from megalfs.engine.node.node import PeerNode
 
 SHUTDOWN_S = 5.0
@@ -31,8 +34,19 @@ class AioHttpServer:
         """Starts serving, and returns the protocol factory for connections."""
         await self._runner.setup()
         assert self._runner.server is not None
-        return partial(HttpConnection, self._runner.server, Budget())
+        server = self._runner.server
+        server.request_handler = partial(_with_one_slash, server.request_handler)
+        return partial(HttpConnection, server, Budget())
 
     async def close(self) -> None:
         """Ends running requests, after `SHUTDOWN_S` at most."""
         await self._runner.cleanup()
+
+
+def _with_one_slash(
+    handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], request: web.BaseRequest
+) -> Awaitable[web.StreamResponse]:
+    """A client whose endpoint ends with a slash asks for `//api/...`. The guard and the routes get one slash."""
+    if request.raw_path.startswith("//"):
+        request = request.clone(rel_url=URL(f"/{request.raw_path.lstrip('/')}", encoded=True))
+    return handler(request)

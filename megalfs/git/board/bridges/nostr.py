@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from megalfs.engine.net import socks
+from megalfs.engine.net.authorities import refusal, system_context
 from megalfs.errors import NotAuthorisedError, RemoteProtocolError, TemporaryError, UsageError
 from megalfs.git.board.core.notes import NOTE_BYTES_MAX, Note
 
@@ -58,13 +59,16 @@ async def connect_relay(url: str) -> AsyncIterator[NostrConnection]:
     async def refuse(*_: object) -> None:
         raise ValueError("it redirects elsewhere")  # a redirect could lead to a local service
 
+    context = system_context() if url.startswith(("wss:", "https:")) else True
     trace = aiohttp.TraceConfig()
     trace.on_request_redirect.append(refuse)
     try:
         async with (
             asyncio.timeout(2 * ANSWER_S_MAX) as handshake,  # a new circuit of Tor is slow
             aiohttp.ClientSession(connector=socks.connector(), trace_configs=[trace]) as session,
-            session.ws_connect(url, max_msg_size=MESSAGE_BYTES_MAX, heartbeat=HEARTBEAT_S) as socket,
+            session.ws_connect(
+                url, max_msg_size=MESSAGE_BYTES_MAX, heartbeat=HEARTBEAT_S, ssl=context
+            ) as socket,
         ):
             handshake.reschedule(None)
             connection = NostrConnection(socket)
@@ -75,7 +79,7 @@ async def connect_relay(url: str) -> AsyncIterator[NostrConnection]:
                 hearing.cancel()
                 await asyncio.gather(hearing, return_exceptions=True)
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        raise TemporaryError(str(error) or "it does not answer") from error
+        raise refusal("the relay", error) or TemporaryError(str(error) or "it does not answer") from error
 
 
 class NostrConnection:

@@ -22,6 +22,7 @@ from yarl import URL
 
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net import reach, socks
+from megalfs.engine.net.authorities import refusal, system_context
 from megalfs.engine.net.web.http import USER_AGENT, follow, retry_after_s, shown_url
 from megalfs.engine.net.web.proxy import Proxy
 from megalfs.errors import (
@@ -193,7 +194,7 @@ class Requests:
                     headers=merged({"User-Agent": USER_AGENT}, route.headers, headers),
                     timeout=timeout,
                     allow_redirects=False,
-                    ssl=route.context or True,
+                    ssl=route.context or (system_context() if url.startswith("https") else True),
                     proxy=proxy_for(url, route.proxies or {}),
                 )
             async with response:
@@ -201,6 +202,8 @@ class Requests:
                     raise _refusal(url, response, await _whole(response))
                 yield response
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            if (refused := refusal(_host(url)[1].rpartition("@")[2], error)) is not None:
+                raise refused from error
             raise SilentError(
                 f"{shown_url(url)} did not answer: {str(error) or type(error).__name__}"
             ) from error

@@ -19,8 +19,8 @@ from urllib.parse import SplitResult, urlsplit
 from msgspec import Struct
 
 from megalfs.engine.net import reach, socks
+from megalfs.engine.net.authorities import system_context
 from megalfs.engine.net.threads import in_daemon_thread
-from megalfs.engine.net.tls_socket import system_context
 from megalfs.engine.net.web.http import USER_AGENT, retry_after_s
 from megalfs.errors import MegalfsError
 from megalfs.git.lfs.client.requests import ANSWER_S_MAX, BUSY, directory_of, merged, proxy_for

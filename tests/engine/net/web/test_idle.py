@@ -13,7 +13,7 @@ from certificates import write_certificate
 from stand_in_hub import StandInHub
 
 from megalfs.engine.net import reach
-from megalfs.engine.net.tls_socket import system_context
+from megalfs.engine.net.authorities import system_context
 from megalfs.engine.net.web import idle
 from megalfs.engine.net.web.http import HttpClient, HttpConnection, parse_url
 from megalfs.engine.net.web.webseed import Origin
@@ -183,5 +183,5 @@ def test_authorities_are_loaded_once_and_again_after_a_change(tmp_path, monkeypa
             assert HttpClient().get(f"{hub.url}/api/models").body == b"[]"
         assert len(hub.connections) == 1
         write_certificate(tmp_path)
-        with pytest.raises(TemporaryError, match="CERTIFICATE_VERIFY_FAILED"):
+        with pytest.raises(TemporaryError, match=r"certificate of 127\.0\.0\.1 is refused"):
             HttpClient().get(f"{hub.url}/api/models")

@@ -271,3 +271,22 @@ def test_clients_that_never_read_give_up_their_turns(tmp_path: Path, monkeypatch
                 assert size < 5 * len(content)
 
     asyncio.run(run())
+
+
+def test_a_doubled_first_slash_changes_no_answer(tmp_path: Path) -> None:
+    """Clients send it if their endpoint ends with a slash."""
+
+    async def main() -> None:
+        async with full_node(tmp_path) as node:
+            for path in (
+                "/v1/status",
+                "/v1/local/p2p/nodes",
+                "/api/agent-harnesses",
+                "/a/b/resolve/main/x?y=1",
+            ):
+                for headers in ({}, {"X-Forwarded-For": "192.0.2.1"}):
+                    one, two = [await get(node, each, headers=headers) for each in (path, f"/{path}")]
+                    assert two.status == one.status, path
+            assert (await get(node, "//v1/status")).status == 200
+
+    asyncio.run(main())
