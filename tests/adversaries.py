@@ -33,6 +33,7 @@ from megalfs.engine.net.limiter import RateLimiter
 from megalfs.engine.protocol.messages import Join
 from megalfs.engine.publish.ingest import hash_file
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.root import Root
 
 MIB = 1 << 20
@@ -124,7 +125,7 @@ def manifest_of(path: Path) -> Manifest:
 def adopt(root: Path, path: Path, manifest: Manifest) -> None:
     """Records in a root that a file holds a blob under a manifest, regardless of the file's content."""
     with Store(Root.open(root, create=True)) as store:
-        store.adopt(path, manifest)
+        store.adopt(path, manifest, PUBLIC)
 
 
 def flip(path: Path, *offsets: int) -> None:

@@ -44,11 +44,6 @@ ALLOWED = {
 # Imports that still point the wrong way. This list may only shrink.
 EXCEPTIONS = {
     ("config", "keep.core.keep"),
-    ("engine.node.node", "git.repos.table"),
-    ("engine.publish.audience", "git.repos.table"),
-    ("engine.publish.audience", "hub.cache.found"),
-    ("engine.store.access", "git.repos.core.repoid"),
-    ("hub.cache.found", "git.repos.table"),
 }
 # I/O, clocks, threads, randomness and logging are forbidden in code that a simulation must run.
 IMPURE = {

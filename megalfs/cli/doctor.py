@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Literal
 from msgspec.structs import asdict
 
 from megalfs.cli.ui import count_text, size_text
-from megalfs.errors import MegalfsError
+from megalfs.errors import BusyError, MegalfsError
 from megalfs.git.lfs.doctor import Finding, examine
 
 if TYPE_CHECKING:
@@ -127,7 +127,10 @@ def _root(context: Context, path: Path) -> Iterator[Finding]:
         yield _free_space(_nearest_parent(path))
         return
     yield Finding("root", "ok", f"{path}{', shared with other machines' * root.is_shared}")
-    yield _index(root)
+    try:
+        yield from (_index(root), *_access(root))
+    except BusyError as error:  # an older release has the root open
+        yield Finding("index", "bad", str(error), error.hint or "")
     yield _free_space(path)
     running = root.processes.read_node()
     if running is None:
@@ -149,6 +152,17 @@ def _index(root: Root) -> Finding:
     return Finding(
         "index", "note", f"{seen}: the root cannot be written, or has no locks, links or sync", fix
     )
+
+
+def _access(root: Root) -> list[Finding]:
+    from megalfs.engine.store.blobs import Store
+
+    with Store(root) as store:
+        faults = store.access.faults()
+    fix = "restore repos.sqlite from a backup, or name the readers again with publish or repo add --reader"
+    return [Finding("access", "bad", each, fix) for each in faults] or [
+        Finding("access", "ok", "the access lists are complete")
+    ]
 
 
 def _free_space(path: Path) -> Finding:

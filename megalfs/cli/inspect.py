@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.cli.hf_models import Selection
+    from megalfs.config import Settings
     from megalfs.engine.chunk.manifest import Manifest
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.store.index import Blob
@@ -39,9 +40,7 @@ def add_commands(commands: Commands) -> None:
     repair = add_command(
         commands, "repair", _repair, "rebuild the list of files, and hash again what changed"
     )
-    repair.add_argument(
-        "--downgrade", action="store_true", help="also write all records in the previous release's format"
-    )
+    repair.add_argument("--downgrade", action="store_true", help="then convert the root for an older release")
     gc = add_command(
         commands,
         "gc",
@@ -80,7 +79,7 @@ def _info(context: Context) -> int:
             facts = _model_facts(found, is_json=ui.is_json)
         else:
             assert store is not None
-            facts = _blob_facts(store, blobs[0], is_json=ui.is_json)
+            facts = _blob_facts(store, context.settings(), blobs[0], is_json=ui.is_json)
     if ui.is_json:
         ui.record(facts)
         return 0
@@ -107,15 +106,15 @@ def _model_facts(found: list[Selection], *, is_json: bool) -> dict[str, object]:
     }
 
 
-def _blob_facts(store: Store, blob: Blob, *, is_json: bool) -> dict[str, object]:
+def _blob_facts(store: Store, settings: Settings, blob: Blob, *, is_json: bool) -> dict[str, object]:
     from datetime import UTC, datetime
 
-    from megalfs.cli.ls import access_lists, blob_row, names_by_oid
+    from megalfs.cli.ls import blob_row, names_by_oid
+    from megalfs.cli.readers import Readership
     from megalfs.engine.pull.targets import link_of
     from megalfs.engine.store.holdings import tree_of
 
-    with access_lists(store) as readers_of:
-        facts = blob_row(blob, names_by_oid(store).get(str(blob.oid), []), readers_of(blob.oid))
+    facts = blob_row(blob, names_by_oid(store).get(str(blob.oid), []), Readership(store, settings))
     manifest = _manifest(store, blob)
     facts["link"] = str(link_of(store, blob))
     tree = tree_of(store, blob)
@@ -179,7 +178,6 @@ def _verify(context: Context) -> int:
 def _repair(context: Context) -> int:
     from megalfs.cli.progress import HashProgress
     from megalfs.cli.verify import with_names
-    from megalfs.engine.store.path_marks import unpack_found_log
 
     with context.store(create=False) as store:
         count = store.repair()
@@ -188,8 +186,9 @@ def _repair(context: Context) -> int:
             store.recheck_all(with_names(suspects, progress), progress=progress.add)
         restored = sum(store.holds(blob.oid) for blob in suspects)
         if context.args.downgrade:
-            store.write_all_sidecars()
-            unpack_found_log(store.root)
+            from megalfs.engine.store.upgrade import downgrade
+
+            downgrade(store.access, store.write_all_sidecars)
     context.ui.answer(
         {"blobs": count, "changed": len(suspects), "restored": restored},
         f"{count_text(count, 'blob')} in the index; {restored} of {len(suspects)} changed blobs are intact",

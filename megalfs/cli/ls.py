@@ -5,23 +5,22 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from contextlib import closing, contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from megalfs.cli.readers import Readership
 from megalfs.cli.ui import age_text, count_text, share_text, size_text
-from megalfs.engine.disk.files import exists, real_path
+from megalfs.engine.disk.files import real_path
 from megalfs.engine.disk.foreign import is_in_cache
 from megalfs.engine.disk.mounts import hangs, is_gone, real_unless_hanging
 from megalfs.engine.store.holdings import holdings, is_published_here, without_evicted
 from megalfs.engine.store.path_marks import is_found
-from megalfs.engine.store.root import REPOS_NAME
 from megalfs.engine.store.state import FileState, place_state
 from megalfs.engine.writing.gc import half_done
 from megalfs.errors import NotFoundError
-from megalfs.git.repos.table import Repos
 from megalfs.hub.cache.directory import noted_directories, pulled_together
 from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.cache.search import models_in
@@ -29,7 +28,7 @@ from megalfs.keep.core.keep import VERSIONS, typed_name
 from megalfs.keep.versions import recorded_versions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator
+    from collections.abc import Container, Iterator, Sequence
 
     from megalfs.cli.context import Context
     from megalfs.engine.formats.ids import Oid
@@ -51,43 +50,44 @@ def run_ls(context: Context) -> int:
         for model in models:  # a user without a root can still have cached models
             context.ui.result(_model_line(model, "here"))
         return 0
-    with context.store(create=False) as store, access_lists(store) as readers_of:
+    with context.store(create=False) as store:
+        readers = Readership(store, context.settings())
         if context.ui.is_json:
             names = names_by_oid(store)
             for name, oid in dict.fromkeys((model.name, oid) for model in models for oid in model.files):
                 names.setdefault(str(oid), []).append(name)
-            for blob in store.blobs():
-                context.ui.record(blob_row(blob, names.get(str(blob.oid), []), readers_of(blob.oid)))
+            blobs = store.blobs()
+            readers.load(blob.oid for blob in blobs)
+            for blob in blobs:
+                context.ui.record(blob_row(blob, names.get(str(blob.oid), []), readers))
             for model in models:
                 for oid in model.files:
                     if store.find(oid) is None:
-                        context.ui.record(_found_row(model, oid))
+                        context.ui.record(_found_row(model, oid) | readers.facts(oid, is_found=True))
         else:
-            for line in _lines(store, models, readers_of):
+            for line in _lines(store, models, readers):
                 context.ui.result(line)
         for begun in half_done(store.root):
             _show_half_done(context, begun)
     return 0
 
 
-def _lines(store: Store, models: list[Model], readers_of: Callable[[Oid], list[str]]) -> Iterator[str]:
+def _lines(store: Store, models: list[Model], readers: Readership) -> Iterator[str]:
     names, is_served = names_by_oid(store), store.root.processes.read_node() is not None
     for model in models:
-        yield _model_line(
-            model, "changed" if _has_changed(store, model) else "served" if is_served else "here"
-        )
+        state = "changed" if _has_changed(store, model) else "served" if is_served else "here"
+        yield _model_line(model, state, readers.tags(model.files, is_found=True))
     found = holdings(store)
     # A file with a name or a pin keeps its own line.
     downloads = _downloads([held for held in found if not (held.is_pinned or str(held.oid) in names)])
     for directory, files in downloads.items():
-        private = sum(bool(readers_of(held.oid)) for held in files.values())
-        tags = [] if not private else ["private" if private == len(files) else "partly private"]
+        tags = readers.tags([held.oid for held in files.values()])
         yield _line(_as_directory(store, directory, files), tags, is_served=is_served, has_oid=False)
     versions = recorded_versions(store.root)
     for held in _without_model_files(store, found, models, set[Path]().union(*downloads.values()), names):
         tags = [f"named {name}" for name in names.get(str(held.oid), [])]
         tags += sorted({f"kept as {typed_name(each.name)}" for each in versions if each.oid == str(held.oid)})
-        tags += ["private"] if readers_of(held.oid) else []
+        tags += readers.tags([held.oid]) or (readers.tags_below(held.oid) if held.is_directory else [])
         yield _line(held, tags, is_served=is_served)
 
 
@@ -164,16 +164,6 @@ def _show_half_done(context: Context, begun: HalfDone) -> None:
     )  # fmt: skip
 
 
-@contextmanager
-def access_lists(store: Store) -> Iterator[Callable[[Oid], list[str]]]:
-    """Yields a function that returns a blob's access list. The list is empty for a public blob."""
-    if not exists(store.root.host / REPOS_NAME):
-        yield lambda _: []
-        return
-    with closing(Repos(store.root)) as repos:
-        yield lambda oid: sorted(map(str, repos.access.readers_of([oid]) or ()))
-
-
 def names_by_oid(store: Store) -> dict[str, list[str]]:
     """The published names of each blob."""
     names: dict[str, list[str]] = {}
@@ -184,7 +174,7 @@ def names_by_oid(store: Store) -> dict[str, list[str]]:
     return names
 
 
-def blob_row(blob: Blob, names: list[str], readers: list[str]) -> dict[str, object]:
+def blob_row(blob: Blob, names: list[str], readers: Readership) -> dict[str, object]:
     """A blob's JSON record."""
     return {
         "oid": str(blob.oid),
@@ -193,7 +183,7 @@ def blob_row(blob: Blob, names: list[str], readers: list[str]) -> dict[str, obje
         "pinned": blob.is_pinned,
         "added": blob.added_s,
         "names": names,
-        "readers": readers,
+        **readers.facts(blob.oid),
         "manifests": [str(manifest) for manifest in blob.manifests],
         "paths": [{"path": str(place.path), "changed": place.is_suspect} for place in blob.places],
     }
@@ -209,10 +199,12 @@ def _has_changed(store: Store, model: Model) -> bool:
     )
 
 
-def _model_line(model: Model, state: str) -> str:
+def _model_line(model: Model, state: str, tags: Sequence[str] = ()) -> str:
     if any(map(_is_closed, model.files.values())):
         state = FileState.UNREADABLE.value
-    return _columns("-", model.size, model.at_s, state, f"{model.name} ({model.path})")
+    return _columns(
+        "-", model.size, model.at_s, state, f"{model.name} ({', '.join([str(model.path), *tags])})"
+    )
 
 
 def _is_closed(path: Path) -> bool:
@@ -239,7 +231,6 @@ def _found_row(model: Model, oid: Oid) -> dict[str, object]:
         "pinned": False,
         "added": model.at_s,
         "names": [model.name],
-        "readers": [],
         "manifests": [],
         "paths": [{"path": str(path), "changed": False}],
     }

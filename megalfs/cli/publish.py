@@ -249,5 +249,6 @@ def _summary(entry: PublishedPath, seconds: float) -> str:
     sources = ""
     if entry.readers:  # the list includes our own key
         others = len(entry.readers) - 1
-        sources = f", for {count_text(others, 'other key')} only" if others else ", for this node's key only"
+        sources = f", for {count_text(others, 'other key')}" if others else ", for this node's key"
+        sources += ", and others" if entry.has_more_readers else " only"
     return f"published {entry.path}: {size_text(entry.bytes_total)}, {what}, {pace}{sources}"

@@ -240,7 +240,8 @@ async def run_node(
         on_start(node)
         if not tracker_only:
             _write_node(node)
-            node.follow_allow_keys()
+            for fault in await asyncio.to_thread(store.access.faults):
+                log.warning("%s", fault)
             node.reached.listeners.append(partial(_write_node, node))
         elif not store.root.is_read_only:
             record = store.root.processes.write_tracker(

@@ -35,6 +35,7 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.protocol.sources import place_of
 from megalfs.engine.protocol.tally import Fetched
+from megalfs.engine.store.reasons import HUB, gated
 from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import OwnNodeError
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
@@ -43,6 +44,7 @@ from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.cache.search import Places, repo_of
 from megalfs.hub.client import Hub, HubLimitError
 from megalfs.hub.core.values import GIT_ID, CachedCommit, best_of, is_commit, is_sha1, xet_only_error
+from megalfs.hub.readers import follow_hub
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
@@ -142,7 +144,7 @@ class Others:
                 commit = Hub(hub.url, proxies=hub.proxies).commit(repo, commit.id)
                 commit, files = (commit, []) if commit.is_restricted else hub.listing(repo, commit)
                 if not commit.is_restricted:
-                    self._node.open_up(*(file.oid for file in files if file.oid is not None))
+                    follow_hub(self._node, (file.oid for file in files), HUB)
             self.mark(repo, is_restricted=commit.is_restricted)
 
     def unconfirmed_mark(self, repo: HfRepo, commit: str) -> Path:
@@ -151,7 +153,7 @@ class Others:
 
     def close(self, repo: HfRepo, oids: Iterable[Oid]) -> None:
         """Stops sharing a repository that was public, and these large files of it, with other nodes than our own."""
-        self._node.restrict(*oids)
+        follow_hub(self._node, oids, gated())
         self.mark(repo, is_restricted=True)
         self._node.announcer.wake()
 

@@ -11,6 +11,7 @@ from megalfs.engine.net.web.upstream import Upstream
 from megalfs.engine.pull.request import Located, PullRequest
 from megalfs.engine.pull.small.in_memory import FILES_MIN
 from megalfs.errors import TemporaryError
+from megalfs.hub.readers import reasons_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -81,6 +82,7 @@ class WantedFile(Struct, frozen=True):
             sources=settings.sources,
             located=Located(origins={self.url: self.hub.headers}),
             is_secret=self.commit.is_restricted,
+            reasons=reasons_of(self.commit),
             uses_lan=settings.discover,
             may_replace=lambda: True,
             syncs=False,  # the node syncs the file once no client waits

@@ -163,7 +163,7 @@ class Fetches:
                 beginning += 1
 
     def _fetch(self, version: Version) -> None:
-        directory, is_of_hub = Path(version.directory), version.name.startswith(HUB_NAMES)
+        directory = Path(version.directory)
         contents: dict[Oid, bytes] = {}
         options = PullOptions(
             dest=Path(version.path),
@@ -171,7 +171,7 @@ class Fetches:
             admit=partial(self._admit, version),
             located=self._hub.located_for(version.name),
             contents=contents,
-            is_secret=is_of_hub and not self._node.may_read(None, Oid.parse(version.oid)),
+            is_secret=self._hub.is_secret(version.name, Oid.parse(version.oid)),
         )
         pulls = PullSet(
             self._node,

@@ -30,6 +30,7 @@ from megalfs.engine.protocol.names import NameRecord, SignedName
 from megalfs.engine.publish.ingest import publish_bytes
 from megalfs.engine.pull.request import Located
 from megalfs.engine.pull.small.in_memory import FILES_MIN
+from megalfs.engine.store.blob_access import given
 from megalfs.engine.swarm.events import tell
 from megalfs.engine.swarm.last_answers import LastAnswers
 from megalfs.errors import MegalfsError, TemporaryError
@@ -37,6 +38,7 @@ from megalfs.hub.answers import HubAnswers, KnownHub
 from megalfs.hub.core.model_files import named, without_copies
 from megalfs.hub.others import Others, found_models
 from megalfs.hub.pull.target import HfAccess, HfTarget
+from megalfs.hub.readers import follow_hub, reasons_of
 from megalfs.hub.wanted import WantedFile, are_many
 from megalfs.keep.core.keep import HUB_NAMES
 
@@ -92,6 +94,13 @@ class HubNames:
         known = self._newest.get(name)
         return name.startswith(HUB_NAMES) and (known is None or known.commit.is_restricted)
 
+    def is_secret(self, name: str, tree: Oid) -> bool:
+        """Whether a version is of a Hub model, and not known to be public."""
+        known = self._newest.get(name)
+        if known is not None and known.signed.record.oid == tree:
+            return known.commit.is_restricted
+        return name.startswith(HUB_NAMES) and not self._node.may_read(None, tree)
+
     def newest(self, name: str) -> SignedName:
         """The current version of a name. The Hub is asked once a minute.
 
@@ -135,7 +144,9 @@ class HubNames:
         }
         left = short if len(short) >= FILES_MIN else {}
         for content in [each for oid, each in known.unstored.items() if oid not in left]:
-            await asyncio.to_thread(publish_bytes, self._node.store, content)
+            await asyncio.to_thread(
+                publish_bytes, self._node.store, content, why=given(reasons_of(known.commit))
+            )
         known.unstored.clear()
         return left
 
@@ -194,12 +205,7 @@ class HubNames:
             own[entry.oid] = self.located[entry.oid] = Located(origins={file.url: self._headers})
         content = Tree.of(entries).encode()
         oid, sizes = Oid(hashlib.sha256(content).digest()), {entry.oid: entry.size for entry in entries}
-        if commit.is_restricted:
-            self._node.restrict(oid, *sizes)
-            self._found.restrict(sizes)
-        else:
-            self._node.give_out([file.oid for file in files if file.oid is not None])
-            self._node.open_up(oid, *sizes)
+        follow_hub(self._node, [oid, *sizes], reasons_of(commit))
         now = int(time.time())  # noqa: TID251 - a date, as every publisher signs one
         record = NameRecord(
             name=name, oid=oid, size=len(content), manifest=None, kind="tree", seq=now, expires=now + VALID_S

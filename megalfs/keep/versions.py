@@ -46,6 +46,8 @@ from megalfs.engine.protocol.health import Disk
 from megalfs.engine.publish.ingest import take_up
 from megalfs.engine.publish.moves import follow_move, record_move
 from megalfs.engine.store.batches import batches
+from megalfs.engine.store.blob_access import given
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.state import FileState, best_states
 from megalfs.engine.writing.originals import Originals
 from megalfs.engine.writing.removing import remove
@@ -335,7 +337,8 @@ def hash_again(store: Store, version: Version, progress: Callable[[int], None]) 
     files = [(Path(os.fsdecode(path)), oid) for path, oid in _files(store, version)]
     with using(version.path):
         are_there = all(exists(path) and not path.is_symlink() for path, _ in files)
-    return are_there and all(take_up(store, path, oid, progress=progress) for path, oid in files)
+    why = given(store.access.for_files_of(Oid.parse(version.oid), PUBLIC))
+    return are_there and all(take_up(store, path, oid, progress=progress, why=why) for path, oid in files)
 
 
 def _files(store: Store, version: Version) -> Iterator[tuple[bytes, Oid]]:

@@ -13,6 +13,7 @@ from megalfs.engine.api import PULL_PORTS, http_server
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net import reach
 from megalfs.engine.net.tasks import wait_at_most
+from megalfs.engine.node.access import NodeAccess
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.node.tracker_check import tracker_warnings
 from megalfs.engine.protocol.sources import place_of
@@ -67,7 +68,7 @@ class SendingNode(PeerNode):
         self._sent = sent
         self._on_progress = on_progress
         self._secrets: dict[NodeKey, bytes] = {}
-        self._receiver: NodeKey | None = None
+        self.receiver: NodeKey | None = None
         self._reported = asyncio.Event()
         self._is_over = False
         self._error: MegalfsError | None = None
@@ -75,10 +76,8 @@ class SendingNode(PeerNode):
         self.calls.serve(OPEN, SendOpen, self._admit)
         self.calls.serve(REPORT, SendReport, self._report)
 
-    def readable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
-        """Only the receiver may read. Even machines of our own cluster may not."""
-        is_receiver = key is not None and key == self._receiver
-        return [oid for oid in oids if is_receiver or oid == self.code.topic]
+    def _make_access(self) -> NodeAccess:
+        return _ReceiverOnly(self)
 
     async def open(self, listen: HostPort | None = None) -> None:
         """Listens and announces the number. Warns if only the local network can reach this node.
@@ -132,7 +131,7 @@ class SendingNode(PeerNode):
         expires_at = self.now() + CODE_LIFE_S
         while not self._is_over:
             self._reported.clear()
-            if self._receiver is None:
+            if self.receiver is None:
                 limit_s, reason = expires_at - self.now(), "the code expired after 10 minutes"
             else:
                 limit_s, reason = SILENCE_S_MAX, "the receiver no longer answers"
@@ -147,16 +146,16 @@ class SendingNode(PeerNode):
         with suppress(MegalfsError, TimeoutError):  # older versions refuse the call
             async with asyncio.timeout(STOP_S_MAX):
                 for session in list(self.peers.sessions.values()):
-                    if session.key == self._receiver:
+                    if session.key == self.receiver:
                         await self.calls.ask_session(session, STOP, SendStop(), SendStop)
         await super().close()
 
     def _end(self, error: MegalfsError | None) -> None:
-        self._is_over, self._error, self._receiver = True, error, None
+        self._is_over, self._error, self.receiver = True, error, None
         self._reported.set()
 
     async def _begin(self, asker: Asker, question: SendBegin) -> SendBegin:
-        if question.number != self.code.number or self._is_over or self._receiver is not None:
+        if question.number != self.code.number or self._is_over or self.receiver is not None:
             raise NotFoundError("no such code here")
         exchange = KeyExchange(self.code, self.key.public, asker.key, is_sender=True)
         self._secrets[asker.key] = exchange.finish(question.message)
@@ -172,18 +171,18 @@ class SendingNode(PeerNode):
         if not hmac.compare_digest(question.proof, receiver_proof(secret)):
             self._end(NotAuthorisedError("a receiver tried a wrong code; nothing was sent", hint=NEW_CODE))
             raise NotAuthorisedError("wrong code")
-        self._receiver = asker.key
+        self.receiver = asker.key
         self._reported.set()
         link = str(self._sent.link)
         return SendOpen(sender_proof(secret, link), link)
 
     async def _report(self, asker: Asker, report: SendReport) -> SendReport:
-        if asker.key != self._receiver:
+        if asker.key != self.receiver:
             raise NotFoundError("no such transfer here")
         self._reported.set()
         if report.state == "declined":
             log.warning("the receiver cannot write its target; the code is still valid")
-            self._receiver = None
+            self.receiver = None
             self.swarms.close()
         elif report.state == "failed":
             self._end(TemporaryError(await asyncio.to_thread(self._why_failed), hint=NEW_CODE))
@@ -204,3 +203,17 @@ class SendingNode(PeerNode):
             if blob.places and (state := state_of(blob)) is not FileState.WHOLE:
                 return f"{text}: {str(blob.places[0].path)!r} {_FAULTS.get(state, 'has changed')}"
         return text
+
+
+class _ReceiverOnly(NodeAccess):
+    """Only the receiver may read. Even machines of our own cluster may not."""
+
+    def __init__(self, node: SendingNode) -> None:
+        super().__init__(node.store, node.key.public, node.cluster, allow_keys=frozenset, found=lambda _: {})
+        self._node = node
+
+    def readable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
+        is_receiver = key is not None and key == self._node.receiver
+        return [oid for oid in oids if is_receiver or oid == self._node.code.topic]
+
+    knowable = readable

@@ -12,11 +12,11 @@ from random import Random
 from unittest.mock import Mock
 
 import pytest
+from helpers_access import root_admits
 from hub_nodes import oid_of
 from processes import Megalfs, ask, wait_until
 from stand_in_hub import StandInHub
 
-from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.link_file import _reflink
@@ -85,8 +85,7 @@ def lines(user):
 
 
 def may_read(user, key, content):
-    with closing(Repos(Root.open(user.root, create=False))) as repos:
-        return repos.access.may_read(key and NodeKey.parse(key), oid_of(content))
+    return root_admits(user.root, key, oid_of(content))
 
 
 def key_of(user):

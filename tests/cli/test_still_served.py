@@ -63,7 +63,7 @@ def test_seed_names_the_found_models_that_other_machines_get(store: Store, tmp_p
         fill_cache(tmp_path / "hub", name, StandInHub().add(name, {"model.safetensors": content}))
     assert also_served(store) == ""
     found = FoundModels(store, Places([tmp_path / "hub"]))
-    found.share([oid_of(weights["acme/loaded"])])
+    found.note_answer([oid_of(weights["acme/loaded"])], is_public=True)
     assert "also served: hf://acme/loaded\n" in also_served(store)
     assert found.take_up(oid_of(weights["acme/loaded"]))
     shown = also_served(store, MEGALFS_CLUSTER_SECRET=str(tmp_path / "secret"))

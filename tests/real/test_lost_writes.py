@@ -21,6 +21,7 @@ from megalfs.engine.disk import files, write_behind
 from megalfs.engine.pull.blob.blob import Pull
 from megalfs.engine.pull.request import PullRequest
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.partial import Partial
 from megalfs.engine.writing.write_group import NewFile, record_group, write_group
@@ -196,7 +197,9 @@ def test_only_intact_objects_stay_after_a_common_sync(thin, count) -> None:
 
 def test_lost_small_files_do_not_pass_for_whole(thin, store) -> None:
     content = CONTENT[: 1 << 20]
-    group = [NewFile(thin.path / str(each), oid_of(content), content, False, bool) for each in range(16)]
+    group = [
+        NewFile(thin.path / str(each), oid_of(content), content, PUBLIC, False, bool) for each in range(16)
+    ]
     named, _ = write_group(store, group, durable=False)
     with pytest.raises(MegalfsError, match="cannot sync"):
         record_group(store, named, syncs=True)

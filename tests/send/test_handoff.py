@@ -105,7 +105,7 @@ def test_only_the_receivers_key_reads(tmp_path: Path) -> None:
             assert (await get(sender, f"/v1/file/{oid}")).status == 404
             assert not tracker.announcer.peers_of(oid)
             keys = bob.key.public, tracker.key.public, None
-            assert [sender.readable(key, [oid]) for key in keys] == [[oid], [], []]
+            assert [sender.access.readable(key, [oid]) for key in keys] == [[oid], [], []]
 
     asyncio.run(main())
 

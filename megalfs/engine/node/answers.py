@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -25,6 +25,7 @@ from megalfs.engine.swarm.swarms import Swarms
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
 
 if TYPE_CHECKING:
+    from megalfs.engine.node.access import NodeAccess
     from megalfs.engine.store.foreign import FoundFiles
 
 PART_BYTES = 512 << 10  # per manifest part; swarm messages wait behind one part at most
@@ -46,13 +47,12 @@ class Answers:
         absence: Callable[[str, Oid | None], MegalfsError],
         found_for: Callable[[NodeKey], FoundFiles | None],
         hashed: Callable[[Oid, float], Awaitable[bool]],
-        may_read: Callable[[NodeKey, Oid], bool],
-        readers_of: Callable[[Oid], Set[NodeKey] | None],
+        access: NodeAccess,
     ) -> None:
         """
         Args:
             found_for: the models on this disk, if a node may read them all.
-            absence, hashed, may_read, readers_of: see these methods of `PeerNode`.
+            absence, hashed: see these methods of `PeerNode`.
         """
         self._store = store
         self._swarms = swarms
@@ -61,8 +61,7 @@ class Answers:
         self._refresh: asyncio.Task[set[Oid]] | None = None  # one at a time, since a disk may hang
         self._refresh_due_at = 0.0
         self._hashed = hashed
-        self._may_read = may_read
-        self._readers_of = readers_of
+        self._access = access
 
     def serve(self, calls: Calls) -> None:
         """Registers all handlers."""
@@ -70,7 +69,7 @@ class Answers:
         calls.serve("manifest", WantedManifest, self._manifest)
 
     def _check(self, asker: Asker, oid: Oid) -> None:
-        if not self._may_read(asker.key, oid):
+        if not self._access.may_read(asker.key, oid):
             raise self._absence(f"manifest of {oid}", None)
 
     async def _offers(self, asker: Asker, wanted: WantedBlob) -> Held:
@@ -109,7 +108,7 @@ class Answers:
         if held or self._store.holds(
             oid, may_wait=False
         ):  # `/v1/file` serves the whole blob even without a manifest
-            readers = self._readers_of(oid)
+            readers = self._access.readers_of(oid)
             return Held(held, readers=None if readers is None else [key.raw for key in readers][:READERS_MAX])
         absence = self._absence(f"manifest of {oid}", oid)
         # A mount may hang for hours, so the asker must turn to its other sources.
@@ -123,7 +122,8 @@ class Answers:
         return ManifestPart(encoded[wanted.offset : wanted.offset + PART_BYTES], len(encoded))
 
     def _find(self, asker: Asker, manifest_id: ManifestId, oid: Oid) -> Manifest:
-        self._check(asker, oid)
+        if not self._access.may_describe(asker.key, oid):
+            raise self._absence(f"manifest of {oid}", None)
         driver = self._swarms.driver(manifest_id)
         with suppress(NotFoundError):
             manifest = driver.manifest if driver is not None else self._store.load_manifest(manifest_id, oid)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Set
 from functools import partial
 
 from megalfs.config import Settings
-from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.cluster import Cluster
 from megalfs.engine.net.threads import for_asker
+from megalfs.engine.node.access import NodeAccess
 from megalfs.engine.node.name_changes import NameChanges
 from megalfs.engine.node.record_questions import mark_of
 from megalfs.engine.protocol.names import SignedName
@@ -42,18 +42,14 @@ class NameAnswers:
         *,
         own_key: NodeKey,
         cluster: Cluster,
-        readable: Callable[[NodeKey | None, Iterable[Oid]], list[Oid]],
+        access: NodeAccess,
     ) -> None:
-        """
-        Args:
-            readable: those of the blobs that a node may read.
-        """
         self._store = store
         self._settings = settings
         self._announcer = announcer
         self._own_key = own_key
         self._cluster = cluster
-        self._readable = readable
+        self._access = access
         self.changes = NameChanges(store.root, self._is_visible)
         self.changes.listeners.append(lambda _: announcer.wake())
         announcer.on_new_name = self.changes.tell
@@ -94,7 +90,7 @@ class NameAnswers:
         newer = [signed for signed in announced if signed.record.seq > stored.get(signed.key, -1)]
         newer.sort(key=lambda signed: signed.record.seq)  # a name may be in the public and the private table
         found = {signed.key: signed for signed in local + newer}.values()
-        return [signed for signed in found if self._readable(asker, [signed.record.oid])]
+        return [signed for signed in found if self._access.may_know(asker, signed.record.oid)]
 
     def meaning_of(self, digits: str, asker: NodeKey | None) -> Meant:
         """Returns the blob whose oid starts with `digits`, and its local file name. Blocks.
@@ -104,7 +100,9 @@ class NameAnswers:
         Raises:
             NotFoundError: no blob that `asker` may read matches, or several do.
         """
-        found = self._readable(asker, self._store.index.oids(digits.lower()))
+        found = [
+            oid for oid in self._store.index.oids(digits.lower()) if self._access.may_describe(asker, oid)
+        ]
         blob = self._store.find(found[0]) if len(found) == 1 else None
         if blob is None:
             raise NotFoundError(f"{len(found) or 'no'} blobs begin with {digits} here")

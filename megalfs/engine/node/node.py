@@ -18,14 +18,13 @@ import secrets
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
 
 from megalfs.config import Settings
-from megalfs.engine.disk.files import exists
 from megalfs.engine.disk.mounts import MountHangError
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import ManifestId, Oid
@@ -40,6 +39,7 @@ from megalfs.engine.net.sockets import SocketOptions, reachable_host
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.net.web.http import HttpClient
+from megalfs.engine.node.access import NodeAccess
 from megalfs.engine.node.answers import Answers
 from megalfs.engine.node.http.guard import Guard, read_token_file
 from megalfs.engine.node.name_answers import NameAnswers
@@ -58,7 +58,6 @@ from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.sources import place_of
 from megalfs.engine.protocol.topology import Labels
 from megalfs.engine.store.blobs import Store
-from megalfs.engine.store.root import REPOS_NAME
 from megalfs.engine.store.state import FileState, state_of
 from megalfs.engine.swarm.announcer import Announcer
 from megalfs.engine.swarm.driver import SwarmDriver
@@ -73,17 +72,13 @@ from megalfs.errors import (
 )
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from aiohttp import web
 
     from megalfs.engine.node.control import SeedOptions
     from megalfs.engine.store.foreign import ForeignOwner, FoundFiles
-    from megalfs.git.repos.table import Repos
 
 log = logging.getLogger(__name__)
 
-ALLOW_AGAIN_S = 30.0
 ASKERS_MAX = 8192  # sessions of a tracker: twice as many as the machines it shows (`keep/core/fleet.py`)
 # A pull checks its reachability only after this delay. Most pulls have ended by then.
 PULL_S = 2.0
@@ -111,7 +106,7 @@ class PeerNode:
         reach.name(settings.sources.places)
         self.cluster = _cluster_of(key.public, settings)
         self.peer_http = HttpClient(private=key)
-        self._repos: Repos | None = None  # opened only once it has content
+        self.access = self._make_access()
         self.is_ready = False
         self.is_draining = False
         self.host = ""
@@ -142,11 +137,11 @@ class PeerNode:
             self.swarms,
             self.peers,
             is_tracker=is_tracker,
-            readable=self.readable,
+            readable=self.access.knowable,
             last_answers=self.last_answers,
         )
         self.names = NameAnswers(
-            store, settings, self.announcer, own_key=key.public, cluster=self.cluster, readable=self.readable
+            store, settings, self.announcer, own_key=key.public, cluster=self.cluster, access=self.access
         )
         self.names.serve(self.calls)
         self.neighbours = Neighbours(self.peers.instance.hex())
@@ -173,6 +168,19 @@ class PeerNode:
             doubt=self.watch.wake,
         )
 
+    def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
+        """As `NodeAccess.may_read`."""
+        return self.access.may_read(key, oid)
+
+    def _make_access(self) -> NodeAccess:
+        return NodeAccess(
+            self.store,
+            self.key.public,
+            self.cluster,
+            allow_keys=lambda: self.settings.allow_keys,
+            found=lambda oids: self.found.reasons(oids) if self.found and oids else {},
+        )
+
     def _make_relay(self) -> Relay:
         relay = Relay(self.key, is_open=self.settings.relay)
         relay.knows.append(self.cluster.has)
@@ -186,8 +194,7 @@ class PeerNode:
             absence=self.absence,
             found_for=lambda key: self.found if self.cluster.has(key) else None,
             hashed=self.hashed,
-            may_read=self.may_read,
-            readers_of=self.readers_of,
+            access=self.access,
         )
         answers.serve(self.calls)
         Referrer(
@@ -195,8 +202,8 @@ class PeerNode:
             self.swarms.labels,
             is_on=self._refers,
             known=self.known,
-            readable=self.readable,
-            readers_of=self.readers_of,
+            readable=self.access.readable,
+            readers_of=self.access.readers_of,
         )
 
     def _refers(self) -> bool:
@@ -288,66 +295,10 @@ class PeerNode:
         """Starts rehashing files that change. Meant for a long-running node."""
         self._tasks.keep_running(self.watch.run)
 
-    def follow_allow_keys(self) -> None:
-        """Gives the gated files that are already here the current `allow_keys`. Only for a root's own node."""
-
-        def apply() -> bool:
-            keys = self.settings.allow_keys
-            try:
-                if self._has_repos:
-                    self.repos.access.set_gated_readers(keys | {self.key.public})
-            except MegalfsError as error:
-                log.warning("cannot apply allow_keys to gated files: %s", error)
-                return self.store.root.is_read_only
-            return keys == self.settings.allow_keys  # else a reload came in between
-
-        async def again() -> None:
-            await asyncio.sleep(ALLOW_AGAIN_S)
-            if not await in_daemon_thread(apply):
-                self._tasks.start(again())
-
-        if not apply():
-            self._tasks.start(again())
-
     def known(self, oids: Sequence[Oid]) -> tuple[set[Oid], set[Oid]]:
         """Those of the blobs that are recorded, and those that are only found in a cache. Blocks."""
         unknown = self.store.index.unknown(oids)
         return set(oids) - unknown, set() if self.found is None else set(filter(self.found.has, unknown))
-
-    def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
-        """Whether a node may read a blob. Some blobs have an access list from their owner. Thread-safe."""
-        return bool(self.readable(key, [oid]))
-
-    def readable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
-        """Those of the blobs that a node may read, in their order. Thread-safe."""
-        found = None if self.cluster.has(key) else self.found
-        shared = [oid for oid in oids if found is None or not found.is_private(oid)]
-        return self.repos.access.readable(key, shared) if self._has_repos else shared
-
-    def readers_of(self, *oids: Oid) -> frozenset[NodeKey] | None:
-        """The keys that may read every restricted blob among these; None if all are public. Thread-safe."""
-        # A found file enters the table before it stops being private here, so the order matters.
-        found = self.found
-        has_found = found is not None and any(found.is_private(oid) and found.may_have(oid) for oid in oids)
-        listed = self.repos.access.readers_of(oids) if self._has_repos else None
-        # A receiver takes an empty list for public.
-        return frozenset({self.key.public}) if has_found or listed == frozenset() else listed
-
-    def restrict(self, *oids: Oid) -> None:
-        """Lets only us and `allow_keys` read password-protected blobs. Call before their first byte. Blocks."""
-        if oids:
-            new = self.store.index.unknown(oids)
-            self.repos.access.restrict_gated(oids, self.key.public, self.settings.allow_keys, new=new)
-
-    def open_up(self, *oids: Oid) -> None:
-        """Makes blobs public, because the same bytes were available without a password. Blocks."""
-        if closed := set(oids).difference(self.readable(None, oids)):
-            self.repos.access.set_readers_of_all(closed, ())
-
-    def give_out(self, oids: Iterable[Oid]) -> None:
-        """Lets all peers read the local files of a public Hub model, once the user loads it. Blocks."""
-        if self.found is not None and self.found.share(oids, self.open_up):
-            self.announcer.wake()
 
     def _is_being_hashed(self, oid: Oid) -> bool:
         """Whether a blob belongs to a model found on disk. The first request starts hashing it."""
@@ -375,31 +326,6 @@ class PeerNode:
             log.warning("cannot hash the model file %s: %s", oid, error)
         finally:
             del self._hashing[oid]
-
-    def inherit_readers(self, readers: Iterable[NodeKey], *oids: Oid) -> None:
-        """Adopts the sender's access list for incoming blobs, unless they are public or were already here. Blocks."""
-        if (found := self.found) is not None:
-            here = {oid for oid in oids if found.is_private(oid) and found.has(oid)}
-            oids = tuple(oid for oid in oids if oid not in here and not found.is_public(oid))
-        if new := {oid for oid in oids if not self.store.holds(oid, may_wait=False)}:
-            self.repos.access.inherit(new, self.key.public, readers)
-
-    @cached_property
-    def _repos_path(self) -> Path:
-        return self.store.root.host / REPOS_NAME
-
-    @property
-    def _has_repos(self) -> bool:
-        return self._repos is not None or exists(self._repos_path)
-
-    @property
-    def repos(self) -> Repos:
-        """The repositories and access lists, opened on first use."""
-        if self._repos is None:
-            from megalfs.git.repos.table import Repos  # most pulls need none of its many modules
-
-            self._repos = Repos(self.store.root, is_ours=self.cluster.has)
-        return self._repos
 
     def absence(self, what: str, oid: Oid | None = None) -> MegalfsError:
         """The error for a missing `what`: TemporaryError if it is expected soon, else NotFoundError. Thread-safe.
@@ -433,8 +359,6 @@ class PeerNode:
         await self.peers.close()
         await self.relay.close()
         await self.ports.close()
-        if self._repos is not None:
-            self._repos.close()
 
     # --- addresses -------------------------------------------------------------------------------------
 

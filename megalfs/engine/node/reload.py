@@ -68,6 +68,5 @@ def apply(node: PeerNode, new: Settings) -> tuple[list[str], list[str]]:
     node.last_answers.follow(places_of(settings))
     if "allow_keys" in changed:
         node.peers.close_unauthorised()
-        node.follow_allow_keys()
     node.announcer.wake()
     return changed, [name for name in differ if name not in CHANGEABLE]

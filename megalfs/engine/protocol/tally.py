@@ -113,6 +113,7 @@ class Fetched(Struct, frozen=True):
     content: bytes
     source: str = ""
     is_origin: bool = False
+    readers: frozenset[str] | None = None  # the sender's access list
 
     def tally(self) -> Tally:
         """The count of these bytes."""

@@ -33,6 +33,7 @@ from megalfs.buffers import read_buffer
 from megalfs.engine.disk.files import check_regular, map_os_errors, write_atomic, write_new
 from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, settle, stamp_of
 from megalfs.engine.formats.ids import ManifestId, Oid
+from megalfs.engine.store.blob_access import in_the_open
 from megalfs.engine.store.blobs import HashedFile
 from megalfs.errors import CancelledByUserError, MegalfsError
 
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.profile import Profile
     from megalfs.engine.protocol.signing import SigningKey
     from megalfs.engine.publish.cutting import Window
+    from megalfs.engine.store.blob_access import Why
     from megalfs.engine.store.blobs import Store
 
 SLOTS = 4  # 5 MiB each: one being read, one being hashed, two in between
@@ -79,7 +81,7 @@ def publish(
     is_signed: bool = False,
     profile: Profile | None = None,
     progress: Callable[[int], None] | None = None,
-    coming: Callable[[Sequence[Oid]], None] | None = None,
+    why: Why = in_the_open,
 ) -> Published:
     """Publishes a file in place, without copying it. A known, unchanged file costs a stat.
 
@@ -87,14 +89,14 @@ def publish(
         is_signed: sign the manifest with the root's key, which is created if missing.
         profile: how the file is cut. None keeps the profile of a known file, or uses the default.
         progress: called with bytes hashed.
-        coming: called with the blobs before they are served.
+        why: chooses its reasons.
 
     Raises:
         UsageError: not a regular file.
         ChangedError: the file was changed while it was read.
     """
     group = [_find(store, path, profile, progress, has_sidecars=True)]
-    [published] = _record(store, group, Signer(store) if is_signed else None, coming, has_sidecars=True)
+    [published] = _record(store, group, Signer(store) if is_signed else None, why, has_sidecars=True)
     return published
 
 
@@ -103,7 +105,7 @@ def publish_bytes(
     content: bytes,
     *,
     is_signed: bool = False,
-    coming: Callable[[Sequence[Oid]], None] | None = None,
+    why: Why = in_the_open,
 ) -> Published:
     """Keeps a small blob that has no file of its own, such as a tree, and publishes it."""
     path = store.root.blob_path(Oid(hashlib.sha256(content).digest()))
@@ -112,7 +114,7 @@ def publish_bytes(
             # Another process may store the same blob. Replacing its file would invalidate the stamp it recorded.
             if not write_new(path, content) and path.read_bytes() != content:
                 write_atomic(path, content, durable=True)
-    return publish(store, path, is_signed=is_signed, coming=coming)
+    return publish(store, path, is_signed=is_signed, why=why)
 
 
 def take_up(
@@ -121,14 +123,14 @@ def take_up(
     oid: Oid,
     *,
     progress: Callable[[int], None] | None = None,
-    coming: Callable[[Sequence[Oid]], None] | None = None,
+    why: Why,
     unrecorded: list[HashedFile] | None = None,
     hashed: HashedFile | None = None,
 ) -> bool:
     """As `publish`, for a file that should hold `oid`. On a mismatch, records nothing and returns False.
 
     Args:
-        coming: called with the blob before it is served.
+        why: chooses its reasons, unless it is recorded already.
         unrecorded: gets a small file instead of the store. A caller with many passes them to `Store.adopt_small`.
         hashed: an earlier result, which counts while the file has its stamp.
     """
@@ -146,12 +148,11 @@ def take_up(
         return False
     if manifest.oid != oid:
         return False
-    if coming is not None:
-        coming([oid])
+    [reasons] = why(store.access, [(str(path.absolute()), oid)])
     if unrecorded is None:
-        store.adopt(path, manifest, stamp=stamp, is_computed=True)
+        store.adopt(path, manifest, reasons, stamp=stamp, is_computed=True)
     else:
-        unrecorded.append(HashedFile(str(path.absolute()), manifest, stamp))
+        unrecorded.append(HashedFile(str(path.absolute()), manifest, stamp, reasons))
     return True
 
 
@@ -162,7 +163,7 @@ def publish_many(
     is_signed: bool = False,
     profile: Profile | None = None,
     progress: Callable[[int], None] | None = None,
-    coming: Callable[[Sequence[Oid]], None] | None = None,
+    why: Why,
 ) -> Iterator[Published]:
     """As `publish`, for many paths in order.
 
@@ -177,9 +178,9 @@ def publish_many(
         group.append(found)
         bytes_hashed += 0 if found.manifest is None else found.published.size
         if len(group) == GROUP_FILES or bytes_hashed >= GROUP_BYTES:
-            yield from _record(store, group, signer, coming)
+            yield from _record(store, group, signer, why)
             group, bytes_hashed = [], 0
-    yield from _record(store, group, signer, coming)
+    yield from _record(store, group, signer, why)
 
 
 class _Found(Struct, frozen=True):
@@ -213,18 +214,26 @@ def _record(
     store: Store,
     group: Sequence[_Found],
     signer: Signer | None,
-    coming: Callable[[Sequence[Oid]], None] | None,
+    why: Why,
     *,
     has_sidecars: bool = False,
 ) -> Sequence[Published]:
-    if coming is not None and group:
-        coming([found.published.oid for found in group])
-    fresh = [found for found in group if found.manifest is not None]
+    reasons = why(store.access, [(str(found.real), found.published.oid) for found in group]) if group else []
+    chosen = list(zip(group, reasons, strict=True))
+    store.access.set_reasons(
+        (str(found.real), found.published.oid, each) for found, each in chosen if not found.manifest
+    )
+    fresh = [(found, each) for found, each in chosen if found.manifest is not None]
     with store.index.change() if fresh or len(group) > 1 else nullcontext():
-        for found in fresh:
+        for found, own in fresh:
             assert found.manifest is not None
             store.adopt(
-                found.real, found.manifest, stamp=found.stamp, is_computed=True, has_sidecars=has_sidecars
+                found.real,
+                found.manifest,
+                own,
+                stamp=found.stamp,
+                is_computed=True,
+                has_sidecars=has_sidecars,
             )
         published = [found.published for found in group]
         for each in published:

@@ -27,6 +27,7 @@ from megalfs.engine.publish.ingest import (
     publish_many,
 )
 from megalfs.engine.publish.scan import FileFound, scan
+from megalfs.engine.store.blob_access import in_the_open
 from megalfs.engine.store.blobs import SMALL_FILE_BYTES_MAX, HashedFile
 from megalfs.engine.store.read_group import FILES_MAX, read_files
 from megalfs.errors import UsageError
@@ -34,7 +35,10 @@ from megalfs.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from megalfs.engine.disk.stamp import Stamp
+    from megalfs.engine.formats.manifest_fields import EncodedManifest
     from megalfs.engine.formats.profile import Profile
+    from megalfs.engine.store.blob_access import Why
     from megalfs.engine.store.blobs import Store
 
 SMALL_FILES_MAX = 8192  # in one transaction, which rewrites pages all over the index
@@ -55,7 +59,7 @@ def publish_tree(
     profile: Profile | None = None,
     progress: Callable[[int], None] | None = None,
     on_file: Callable[[FileFound], None] | None = None,
-    coming: Callable[[Sequence[Oid]], None] | None = None,
+    why: Why = in_the_open,
     below: Sequence[FileFound] | None = None,
     confirm: Callable[[], None] = lambda: None,
 ) -> PublishedTree:
@@ -65,7 +69,7 @@ def publish_tree(
         profile: how files are cut, as for `publish`.
         progress: called with bytes hashed.
         on_file: called before each file.
-        coming: called with the blobs before they are served.
+        why: chooses the reasons of the files and of the tree.
         below: the files of a `scan`; None means all files.
         confirm: called after the last file. If it raises, no tree is published.
 
@@ -77,7 +81,7 @@ def publish_tree(
     if not below:
         raise UsageError(f"no files below {str(directory)!r}")
 
-    small = _SmallFiles(store, directory, progress, coming, is_signed=is_signed)
+    small = _SmallFiles(store, directory, progress, why, is_signed=is_signed)
     rest: list[FileFound] = []
 
     def other_paths() -> Iterator[Path]:
@@ -90,9 +94,7 @@ def publish_tree(
         small.record()
 
     files = list(
-        publish_many(
-            store, other_paths(), is_signed=is_signed, profile=profile, progress=progress, coming=coming
-        )
+        publish_many(store, other_paths(), is_signed=is_signed, profile=profile, progress=progress, why=why)
     )
     entries = [
         TreeEntry(found.name, found.is_executable, published.oid, published.size)
@@ -100,10 +102,10 @@ def publish_tree(
     ]
     tree = Tree.of(small.entries + entries)
     confirm()
-    blob = publish_bytes(store, tree.encode(), is_signed=is_signed, coming=coming)
+    blob = publish_bytes(store, tree.encode(), is_signed=is_signed, why=why)
     with store.index.change():
         if not store.holds(blob.oid):  # another command has forgotten it, since it had no directory yet
-            blob = publish_bytes(store, tree.encode(), is_signed=is_signed)
+            blob = publish_bytes(store, tree.encode(), is_signed=is_signed, why=why)
         store.record_directory(blob.oid, directory)
     return PublishedTree(blob, tree.entries)
 
@@ -116,21 +118,21 @@ class _SmallFiles:
         store: Store,
         directory: Path,
         progress: Callable[[int], None] | None,
-        coming: Callable[[Sequence[Oid]], None] | None,
+        why: Why,
         *,
         is_signed: bool,
     ) -> None:
         self.entries: list[TreeEntry] = []
         self._store = store
         self._progress = progress
-        self._coming = coming
+        self._why = why
         self._is_signed = is_signed
         self._prefix = str(directory.resolve()).rstrip("/")
         self._known = store.index.small_below(directory.resolve(), is_signed=is_signed)
         self._unread: dict[FileFound, tuple[str, int]] = {}
         self._bytes_unread = 0
-        self._oids: list[Oid] = []
-        self._hashed: list[HashedFile] = []
+        self._unchanged: list[tuple[str, Oid]] = []
+        self._hashed: list[tuple[str, EncodedManifest, Stamp]] = []
         self._bytes_hashed = 0
 
     def add(self, found: FileFound) -> bool:
@@ -141,18 +143,18 @@ class _SmallFiles:
             return False
         if oid is not None and stamp == found.stamp:
             self._list(found, oid, size)
+            self._unchanged.append((path, oid))
         else:
             self._unread[found] = path, size
             self._bytes_unread += size
             if len(self._unread) == FILES_MAX or self._bytes_unread >= LANES_BYTES:
                 self._hash()
-        if len(self._oids) >= SMALL_FILES_MAX or self._bytes_hashed >= GROUP_BYTES:
+        if len(self._unchanged) + len(self._hashed) >= SMALL_FILES_MAX or self._bytes_hashed >= GROUP_BYTES:
             self.record()
         return True
 
     def _list(self, found: FileFound, oid: Oid, size: int) -> None:
         self.entries.append(TreeEntry(found.name, found.is_executable, oid, size))
-        self._oids.append(oid)
 
     def _hash(self) -> None:
         """Hashes the waiting files together, since a CPU hashes up to sixteen at once."""
@@ -169,7 +171,7 @@ class _SmallFiles:
                 manifest, stamp = manifests[oid], files[found].stamp
                 if self._progress is not None:
                     self._progress(manifest.size)
-            self._hashed.append(HashedFile(path, manifest, stamp))
+            self._hashed.append((path, manifest, stamp))
             self._bytes_hashed += manifest.size
             self._list(found, manifest.oid, manifest.size)
         self._unread, self._bytes_unread = {}, 0
@@ -178,10 +180,16 @@ class _SmallFiles:
         """Records the files that were added since the last call."""
         if self._unread:
             self._hash()
-        if self._coming is not None and self._oids:
-            self._coming(self._oids)
-        self._store.adopt_small(self._hashed, is_signed=self._is_signed)
-        self._oids, self._hashed, self._bytes_hashed = [], [], 0
+        store, files = (
+            self._store,
+            [(path, manifest.oid) for path, manifest, _ in self._hashed] + self._unchanged,
+        )
+        reasons = iter(self._why(store.access, files) if files else ())
+        store.adopt_small(
+            [HashedFile(*each, next(reasons)) for each in self._hashed], is_signed=self._is_signed
+        )
+        store.access.set_reasons((path, oid, next(reasons)) for path, oid in self._unchanged)
+        self._unchanged, self._hashed, self._bytes_hashed = [], [], 0
 
 
 SHOWN_MAX = 3

@@ -9,8 +9,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence, Set
-from contextlib import closing, contextmanager
-from itertools import islice
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,13 +37,12 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.profile import Profile
     from megalfs.engine.protocol.link import Kind
     from megalfs.engine.protocol.node_key import NodeKey
-    from megalfs.engine.publish.audience import Audience
+    from megalfs.engine.store.blob_access import Why
     from megalfs.engine.store.blobs import Store
 
 log = logging.getLogger(__name__)
 
 PIPED = "piped"  # the directory of a root that has copies of stdin
-SHOWN_MAX = 3
 NAMES_SHOWN_MAX = 8
 # Matches a path up to its first component that starts with a dot. Common, harmless dot files are exempt.
 _HIDDEN = re.compile(r"(?:[^./][^/]*/)*\.(?!(?:gitattributes|gitignore|gitkeep|megalfsignore)\Z)[^/]+")
@@ -61,6 +59,7 @@ class PublishedPath(Struct, frozen=True):
     notes: tuple[str, ...] = ()  # warnings about a directory's content and about the readers
     readers: tuple[NodeKey, ...] = ()  # empty for a public path
     left_out: int = 0  # the number of a directory's files that were not published
+    has_more_readers: bool = False  # a file is also served to others than `readers`, for another reason
 
     @property
     def oid(self) -> Oid:
@@ -159,23 +158,26 @@ def publish_path(
     if found is not None:  # for each of many single files, a search of the index would cost too much
         follow_move(store, path)
     _note_cached(store, path, found)
-    with closing(Audience.of(store, path, readers)) as audience, _obeying_unpublish(store, unpublished):
+    audience = Audience.of(store, path, readers)
+    with _obeying_unpublish(store, unpublished):
         try:
             if found is not None:
-                entry = _publish_directory(store, found, profile, progress, at, audience.coming, confirm)
+                entry = _publish_directory(store, found, profile, progress, at, audience.why, confirm)
             else:
                 if at is not None:
                     at(path.name)
                 blob = publish(
-                    store, path, is_signed=True, profile=profile, progress=progress, coming=audience.coming
+                    store, path, is_signed=True, profile=profile, progress=progress, why=audience.why
                 )
                 entry = PublishedPath(path, blob, "blob", 1, blob.size, excluded_file_notes(path, exclude))
         except ChangedError as error:
             raise StillWrittenError(str(error), hint=error.hint) from error
         if not unpublished.isdisjoint(map(str, spellings(path))):
             clear_unpublished(store.root, path)
-        notes = (*entry.notes, *_audience_notes(audience, entry, is_new=readers is not None))
-        return replace(entry, notes=notes, readers=audience.readers)
+        notes, is_wider = audience.notes(entry.path, entry.oid)
+        return replace(
+            entry, notes=(*entry.notes, *notes), readers=audience.readers, has_more_readers=is_wider
+        )
 
 
 def _note_cached(store: Store, path: Path, found: Scan | None) -> None:
@@ -229,21 +231,6 @@ def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) ->
     return found
 
 
-def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -> Iterator[str]:
-    """Warnings about access rules that the publisher may not expect."""
-    for link in audience.other_links:
-        yield f"{str(link)!r} leads here and keeps its readers; publish it with --reader to change them"
-    if audience.readers and not is_new:
-        yield f"only the readers of {audience.path} get it, as before; --reader all makes it public"
-    elif not audience.readers and audience.is_closed(entry.oid):
-        yield f"{entry.path} was pulled as private, or is part of something private; --reader all makes it public"
-    else:
-        for path in islice(audience.private_files(), SHOWN_MAX):
-            yield f"{path} has the bytes of a private file, so others cannot pull it; --reader all makes it public"
-    for path in audience.still_open[:SHOWN_MAX]:
-        yield f"{path} stays public, although it is in {entry.path} too"
-
-
 def publish_link(
     store: Store,
     path: Path,
@@ -271,7 +258,7 @@ def _publish_directory(
     profile: Profile | None,
     progress: Callable[[int], None] | None,
     at: Callable[[str], None] | None,
-    coming: Callable[[Sequence[Oid]], None],
+    why: Why,
     confirm: Callable[[], None],
 ) -> PublishedPath:
     from megalfs.engine.publish.publish_tree import publish_tree, shard_notes
@@ -286,7 +273,7 @@ def _publish_directory(
         on_file=None if at is None else lambda file: at(file.name.rpartition("/")[2]),
         below=scanned.files,
         confirm=confirm,
-        coming=coming,
+        why=why,
     )
     names = [file.path for file in found.files]
     size = sum(file.size for file in found.files)

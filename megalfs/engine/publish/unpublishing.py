@@ -16,12 +16,14 @@ from megalfs.engine.publish.moves import files_behind_symlinks
 from megalfs.engine.store.batches import batches
 from megalfs.engine.store.holdings import is_published_here, tree_of
 from megalfs.engine.store.path_marks import mark_unpublished, pulled_at, spellings, unpublished_paths
+from megalfs.engine.store.reasons import PUBLIC, Reason, Reasons
 from megalfs.errors import NotFoundError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.index import Place
 
 
 class Unpublished(Struct, frozen=True):
@@ -88,15 +90,54 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
     copies = copies - kept | {link for _, link, target in users if target in kept}
     if not is_dry:
         mark_unpublished(store.root, path)
-        earlier = _earlier_versions(store, list(map(real_path, trees)), files) if trees else []
+        earlier = earlier_versions(store, list(map(real_path, trees)), files) if trees else []
         forget_files(store, moved | files)
         for directory, oid in trees.items():
             store.drop_directory(oid, directory)
         with store.index.change():
             for oid in {*trees.values(), *earlier} - set(store.trees()):
                 store.forget(oid)
+        _end_reasons(store, names, files, trees.values())
     listing = tuple(dict.fromkeys(parents)) if files or kept else ()
     return Unpublished(path, tuple(sorted(files)), tuple(sorted(copies)), listing)
+
+
+def _end_reasons(store: Store, names: Set[Path], files: Mapping[Path, Oid], trees: Iterable[Oid]) -> None:
+    """Takes the reasons that an unpublished path gave from the files that stay: copies, link targets and trees."""
+    index, trees = store.index, set(trees)
+
+    def is_ended(reason: Reason) -> bool:
+        return reason.kind in {"path", "public"} and any(map(Path(reason.name).is_relative_to, names))
+
+    others = index.places_of(files.values())
+    has_original = {
+        (oid, reason.name) for oid, place in others for reason in place.reasons if reason.kind == "path"
+        and place.path.is_relative_to(real_path(reason.name))
+    }  # fmt: skip
+
+    def change(oid: Oid, place: Place) -> Reasons:
+        left = {each for each in place.reasons if not is_ended(each)}
+        if oid in trees and (blob := store.find(oid)) is not None:
+            # Another directory has the same files. If it was pulled, no reason names it.
+            named = [real_path(each.name) for each in left if each.name]
+            if all(any(map(real_path(each).is_relative_to, named)) for each in blob.directories):
+                return frozenset(each for each in left if each.name)
+            return frozenset(left) | (
+                PUBLIC if any(each.kind == "public" for each in place.reasons - left) else left
+            )
+        # A local copy of an unpublished file has taken over the reason of its directory.
+        above = (
+            each
+            for each in left
+            if each.kind == "path" and any(name.is_relative_to(each.name) for name in names)
+        )
+        is_copy = oid in unpublished
+        return frozenset(
+            left.difference([each for each in above if is_copy and (oid, each.name) not in has_original])
+        )
+
+    unpublished = set(files.values())
+    store.access.rewrite(others + index.places_of(trees) + index.places_with(is_ended), change)
 
 
 def forget_files(store: Store, files: Mapping[Path, Oid]) -> None:
@@ -145,7 +186,7 @@ def _users_of(
                 yield directory, entry, target
 
 
-def _earlier_versions(store: Store, directories: list[Path], files: Mapping[Path, Oid]) -> list[Oid]:
+def earlier_versions(store: Store, directories: list[Path], files: Mapping[Path, Oid]) -> list[Oid]:
     """Replaced trees that list some of these files. They would go on serving names and hashes."""
     replaced = set(store.in_root()) - set(store.trees())
     return [

@@ -39,7 +39,9 @@ from megalfs.engine.pull.request import Located, PulledFile, PullRequest, PullSu
 from megalfs.engine.pull.small.in_memory import FILE_BYTES_MAX, FILES_MIN
 from megalfs.engine.pull.small.small import SmallJobs
 from megalfs.engine.pull.targets import Wanted
+from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.path_marks import begun_versions
+from megalfs.engine.store.reasons import NO_SHARE
 from megalfs.engine.writing.journal import remove_left_behind
 from megalfs.engine.writing.originals import Originals
 from megalfs.engine.writing.tree_directory import TreeDirectory
@@ -152,6 +154,8 @@ class PullSet:
                 await self._unfold_late(job)
             for scheme_pull in self._scheme_pulls:
                 await self._stop.run(scheme_pull.finish)
+            if self._node.settings.share:
+                await self._stop.run(self._share_again)
             for each in self._trees:
                 if not any(job.error is not None for job in self._jobs if job.below is each.directory):
                     self._notes += [] if self._is_incomplete else await self._stop.run(each.finish)
@@ -315,8 +319,6 @@ class PullSet:
         self._jobs.extend(await self._stop.run(plan.begin_files))
         for holder in plan.directories:
             try:
-                for oid, tree in holder.trees.items():
-                    await self._stop.run(self._restrict, oid, tree)
                 if self._options.admit is not None:
                     await self._options.admit({entry.oid: entry.size for entry in holder.files.values()})
                 self._jobs.extend(await self._stop.run(plan.begin_tree, holder))  # all of them or none
@@ -362,7 +364,7 @@ class PullSet:
         path = store.root.blob_path(wanted.oid)
         is_missing = store.at(path) is None
         if is_missing and store.holds(wanted.oid):  # a temporary root finds the trees of the real one
-            await self._stop.run(self._keep_tree, wanted.oid)
+            await self._stop.run(self._keep_tree, wanted)
         elif is_missing:
             pull = Pull(self._node, self._request(wanted, path, may_replace=lambda: True))
             self._helpers.append(pull)
@@ -391,9 +393,10 @@ class PullSet:
             self._conflicts.add(PolicyError(f"the tree {wanted.name} is refused in a git work tree: {fault}"))
         return tree
 
-    def _keep_tree(self, oid: Oid) -> None:
+    def _keep_tree(self, wanted: Wanted) -> None:
         """Copies a tree blob from another file into the root. Blocks."""
-        publish_bytes(self._node.store, self._node.store.read_bytes(oid, bytes_max=TREE_BYTES_MAX))
+        content = self._node.store.read_bytes(wanted.oid, bytes_max=TREE_BYTES_MAX)
+        publish_bytes(self._node.store, content, why=given(self._disk.wanted_reasons(wanted)))
 
     def _is_tree(self, wanted: Wanted) -> bool:
         if wanted.kind == "tree" or wanted.target is not None:
@@ -406,7 +409,7 @@ class PullSet:
         store, oid = self._node.store, job.wanted.oid
 
         def take_away() -> None:
-            self._keep_tree(oid)
+            self._keep_tree(job.wanted)
             if not self._originals.is_pulled(job.target):
                 return
             with map_os_errors(f"cannot replace {str(job.target)!r} by a directory"):
@@ -445,12 +448,15 @@ class PullSet:
             self._beginning = None
             pull.stop.set()
 
-    def _restrict(self, oid: Oid, tree: Tree) -> None:
-        """Applies the tree's access list to its files, except for those that are already here. Blocks."""
-        if self._node.readers_of(oid) is not None:
-            oids = {each.oid for each in tree.entries}
-            coming = [each for each in oids if not self._node.store.holds(each, may_wait=False)]
-            self._node.repos.access.restrict_pending(oid, coming)
+    def _share_again(self) -> None:
+        """Serves the files of this command that an earlier one has pulled with `--no-share`. Blocks."""
+        store = self._node.store
+        if muted := store.index.places_with(NO_SHARE.__contains__):
+            done = [job for job in self._jobs if job.final is not None]
+            paths = {real_path(job.target) for job in done}
+            paths |= {real_path(store.root.blob_path(oid)) for each in self._trees for oid in each.trees}
+            own = [(oid, place) for oid, place in muted if real_path(place.path) in paths]
+            store.access.rewrite(own, lambda _, place: place.reasons - NO_SHARE)
 
     async def _run_small(self, jobs: Sequence[Job]) -> None:
         """Pulls small files in bulk. Files that no peer sends that way are pulled one by one."""
@@ -562,6 +568,7 @@ class PullSet:
             wait_peers_s=options.wait_peers_s,
             wait_lost_s=options.wait_lost_s,
             is_shared=self._node.settings.share,
+            reasons=self._disk.wanted_reasons(wanted),
             is_secret=wanted.is_secret or options.is_secret,
         )
         return self._latest

@@ -17,6 +17,7 @@ from megalfs.engine.net.threads import each_in_daemon_thread
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.publish.ingest import hash_path
 from megalfs.engine.store.blobs import HashedFile
+from megalfs.engine.store.reasons import CLUSTER
 from megalfs.engine.writing.link_file import is_own_link
 from megalfs.errors import CancelledByUserError, MegalfsError, PolicyError
 
@@ -153,7 +154,7 @@ class Conflicts:
         except MegalfsError:  # it is written to, or may not be read
             return False
         if manifest.oid == wanted.oid:
-            self.equal[target] = HashedFile(str(target), manifest, stamp)
+            self.equal[target] = HashedFile(str(target), manifest, stamp, CLUSTER)
         return manifest.oid == wanted.oid
 
 

@@ -24,15 +24,19 @@ from megalfs.engine.pull.conflicts import Conflicts, is_kept_link
 from megalfs.engine.pull.job import Job, is_small
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.batches import BLOBS_MAX
+from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.holdings import is_published_here
 from megalfs.engine.store.index import Place
 from megalfs.engine.store.path_marks import is_found, note_creating, note_found, note_writing
+from megalfs.engine.store.reasons import EVERYONE, NO_SHARE, Reasons
 from megalfs.engine.writing.link_file import has_modes, is_own_link, link_file
 from megalfs.errors import IntegrityError, MegalfsError, NotFoundError, PolicyError, StoreError
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.pull.small.local_group import LocalGroup
+    from megalfs.engine.pull.targets import Wanted
+    from megalfs.engine.store.blob_access import BlobAccess
     from megalfs.engine.writing.originals import Originals
 
 
@@ -55,6 +59,17 @@ class FromDisk:
         self._in_root = f"{node.store.root.path}/", f"{real_path(node.store.root.path)}/"  # prefixes of paths
         self._has_modes: dict[int, bool] = {}  # by device
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
+
+    def wanted_reasons(self, wanted: Wanted) -> Reasons:
+        """The reasons of a file whose blob is new here, before the lists of its senders."""
+        reasons = wanted.reasons or self._options.reasons
+        return reasons if self._node.settings.share else reasons | NO_SHARE
+
+    def copy_reasons(self, jobs: Sequence[Job]) -> list[Reasons]:
+        """The reasons of files that get their bytes from this disk."""
+        return self._node.access.for_all(
+            [(job.wanted.oid, self.wanted_reasons(job.wanted), EVERYONE) for job in jobs]
+        )
 
     def keep_unchanged(self, jobs: Sequence[Job]) -> None:
         """Finishes the files of trees that have their recorded stamps and the right mode.
@@ -240,6 +255,7 @@ class FromDisk:
             if is_copy and not stands and group.copy(job):
                 return True
             group.linked_into.add(target.parent)
+        reasons = self.copy_reasons([job])[0] if group is None else group.reasons_of(job)
         with held_target(target, job.below) as place, self._doubting(oid, source):
             stamp = link_file(
                 source,
@@ -254,7 +270,7 @@ class FromDisk:
                 progress=self.stop.go_on,
             )
         if mode != "sym":
-            store.add_place(Place(target.absolute(), stamp), oid)
+            store.add_place(Place(target.absolute(), stamp, reasons), oid)
         return self._found_here(job, size)
 
     @contextmanager
@@ -320,7 +336,7 @@ class FromDisk:
             if stamp_of(found) is None:
                 owner.restore_name(found)
             before = stamp_of(found)
-            if owner.take_up(store, found, oid, count):
+            if owner.take_up(store, found, oid, count, given(self.wanted_reasons(job.wanted))):
                 return True
             if stamp_of(found) == before:
                 if job.refusal and before and read < before.size and os.access(found, os.R_OK):
@@ -368,16 +384,19 @@ class FromDisk:
                     root=self._node.store.root,
                 )
             place.chmod(mode_with_x(stat.S_IMODE(found.st_mode), is_executable=job.is_executable))
-        self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime has changed
+        store, oid = self._node.store, job.wanted.oid
+        [reasons] = given(self.wanted_reasons(job.wanted))(store.access, [(str(target.absolute()), oid)])
+        store.adopt_bare(target, oid, reasons)  # its ctime has changed
 
     def _holds(self, job: Job, group: LocalGroup | None) -> bool:
         """Hashes an unknown target, and records it if it is the blob. A Hub client's file stays the user's."""
         store, oid = self._node.store, job.wanted.oid
 
-        def coming(_: Sequence[Oid]) -> None:
+        def why(access: BlobAccess, files: Sequence[tuple[str, Oid]]) -> list[Reasons]:
             # `_is_cached` decides for a pull into the cache.
             if job.shown is None and is_of_client(job.target):
                 note_found(store.root, job.target)
+            return given(self.wanted_reasons(job.wanted))(access, files)
 
         # The record can wait, unless another job needs the blob, or a new mode will change the stamp.
         unrecorded = None
@@ -388,7 +407,7 @@ class FromDisk:
             job.target,
             oid,
             progress=self.stop.go_on,
-            coming=coming,
+            why=why,
             unrecorded=unrecorded,
             hashed=self._conflicts.equal.pop(job.target, None),
         )

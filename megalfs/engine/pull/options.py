@@ -12,6 +12,7 @@ from msgspec import Struct, field
 
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.pull.request import WAIT_LOST_S, WAIT_PEERS_S
+from megalfs.engine.store.reasons import PUBLIC, Reasons
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -41,6 +42,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
         schemes: the kinds of TARGET that integrations add.
         admit: called with a tree's blobs and their sizes before any is fetched. May raise SpaceError.
         is_secret: all blobs belong to a gated or private model.
+        reasons: why the files are served, unless a TARGET says otherwise. The lists of senders narrow them.
         contents: the proven bytes of small blobs that the caller has read already.
     """
 
@@ -62,6 +64,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
     admit: Callable[[Mapping[Oid, int]], Awaitable[None]] | None = None
     schemes: Sequence[Scheme] = ()
     is_secret: bool = False
+    reasons: Reasons = PUBLIC
     contents: Mapping[Oid, bytes] = field(default_factory=dict)
 
 

@@ -22,13 +22,15 @@ from megalfs.engine.writing.tree_directory import Selection, TreeDirectory
 from megalfs.errors import CancelledByUserError, MegalfsError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from megalfs.engine.chunk.tree import Tree
+    from megalfs.engine.formats.ids import Oid
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.pull.conflicts import Conflicts
     from megalfs.engine.pull.from_disk import FromDisk
     from megalfs.engine.pull.options import PullOptions, SchemePull
+    from megalfs.engine.store.reasons import Reasons
     from megalfs.engine.writing.originals import Originals
 
 
@@ -162,7 +164,11 @@ class Plan:
         if options.delete:
             check_mirror(holder.path, self._guarded())
         holder.check(may_mix=options.force, keeps_links=node.settings.link == "sym")
-        jobs = self.directories[holder] = list(_jobs_of(holder, trees))
+        reasons = {
+            each.oid: node.store.access.for_files_of(each.oid, disk.wanted_reasons(each))
+            for each, _, _ in trees
+        }
+        jobs = self.directories[holder] = list(_jobs_of(holder, trees, reasons))
         if os.path.lexists(holder.path):
             there = [job for job in jobs if not holder.is_behind_obstacle(job.wanted.in_tree)]
             if node.store.index.has_below(holder.path):
@@ -180,7 +186,9 @@ class Plan:
         return guarded
 
 
-def _jobs_of(holder: TreeDirectory, trees: Sequence[tuple[Wanted, Path, Tree]]) -> Iterator[Job]:
+def _jobs_of(
+    holder: TreeDirectory, trees: Sequence[tuple[Wanted, Path, Tree]], reasons: Mapping[Oid, Reasons]
+) -> Iterator[Job]:
     """A file that several trees list has the sources of all."""
     is_link, jobs = holder.path != holder.typed, dict[str, Job]()
     for wanted, _, tree in trees:
@@ -191,7 +199,14 @@ def _jobs_of(holder: TreeDirectory, trees: Sequence[tuple[Wanted, Path, Tree]]) 
                 continue
             target = holder.path / entry.path
             jobs[entry.path] = Job(
-                Wanted(oid=entry.oid, name=target.name, in_tree=entry.path, size=entry.size, sources=sources),
+                Wanted(
+                    oid=entry.oid,
+                    name=target.name,
+                    in_tree=entry.path,
+                    size=entry.size,
+                    sources=sources,
+                    reasons=reasons[wanted.oid],
+                ),
                 target,
                 is_pointer=False,
                 is_executable=entry.is_executable,

@@ -16,6 +16,7 @@ from megalfs.engine.disk.target import Directory
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.protocol.tally import Tally
+from megalfs.engine.store.reasons import PUBLIC, Reasons
 
 if TYPE_CHECKING:
     from asyncio import Task
@@ -85,6 +86,7 @@ class PullRequest(Struct, frozen=True, kw_only=True):
     wait_peers_s: float = WAIT_PEERS_S
     wait_lost_s: float = WAIT_LOST_S
     is_shared: bool = True
+    reasons: Reasons = PUBLIC  # if the blob is new here, and its senders give no access list
     is_secret: bool = False  # of a gated or private model, so foreign trackers are not asked
     uses_lan: bool = False
     wait_answered_s: float = float("inf")  # replaces `wait_peers_s` once all known sources have answered

@@ -28,6 +28,7 @@ from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault, u
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.publish.moves import files_behind_symlinks, trees_at
 from megalfs.engine.pull.request import Located
+from megalfs.engine.store.reasons import Reasons
 from megalfs.engine.writing.gc import half_done
 from megalfs.errors import NotFoundError, UsageError
 
@@ -54,6 +55,7 @@ class Wanted(Struct, frozen=True, kw_only=True):
     size: int | None = None
     manifest: ManifestId | None = None
     kind: Kind = "blob"
+    reasons: Reasons | None = None  # instead of those of the command
     target: Path | None = None
     sources: Sources = field(default_factory=Sources)
     located: Located | None = None

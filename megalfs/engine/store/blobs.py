@@ -38,10 +38,12 @@ from megalfs.engine.disk.target import check_target
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.protocol.signing import SIGNATURES_MAX, format_signatures, parse_signatures, sign_manifest
 from megalfs.engine.store.batches import FILES_MAX
+from megalfs.engine.store.blob_access import BlobAccess
 from megalfs.engine.store.index import PLACES_AT_ONCE, Blob, Index, Place
 from megalfs.engine.store.index_manifests import KnownManifest
 from megalfs.engine.store.open_blob import OpenBlob
 from megalfs.engine.store.path_marks import is_found, note_found
+from megalfs.engine.store.reasons import Reasons, encode_reasons
 from megalfs.engine.store.record_log import LOGGED_BYTES_MAX
 from megalfs.engine.store.sidecars import Sidecars
 from megalfs.engine.store.state import FileState, best_states, file_state, place_state
@@ -103,6 +105,7 @@ class HashedFile(Struct, frozen=True, gc=False):
     path: str
     manifest: Manifest | EncodedManifest
     stamp: Stamp
+    reasons: Reasons
     is_computed: bool = True
     signatures: str = ""
 
@@ -115,7 +118,11 @@ class Store:
     """The blobs of one root. Methods may be called from any thread; several processes may use one root."""
 
     def __init__(self, root: Root) -> None:
-        """Opens the store of a root; a missing or damaged index is rebuilt on first use."""
+        """Opens the store of a root; a missing or damaged index is rebuilt on first use.
+
+        Raises:
+            BusyError: the root has an older format, and a process of that release has it open.
+        """
         self.root = root
         self.sidecars = Sidecars(root)
         self.index = Index(root, self._rebuild, self._on_changed)
@@ -127,10 +134,20 @@ class Store:
         self._good_paths: dict[Oid, Path] = {}  # of blobs whose first files were gone or changed
         self.outdated: dict[Path, Stamp] = {}
         """Files of earlier versions that have no record here, such as another host's. Pulls may replace them."""
+        self.access = BlobAccess(root, self.index, self.still_holds)
+        if not root.is_current:
+            from megalfs.engine.store.upgrade import upgrade
+
+            try:
+                upgrade(self.access)
+            except BaseException:
+                self.close()
+                raise
 
     def close(self) -> None:
         """Closes the index. All changes then survive a power cut."""
         sync_noted()
+        self.access.close()
         self.index.file.close()
 
     def __enter__(self) -> Self:
@@ -182,6 +199,13 @@ class Store:
         with suppress(OSError, ChangedError), os.fdopen(open_regular(path)) as file:
             return self._is_same(oid, path, file.fileno(), Stamp.of_fd(file.fileno()))
         return True  # it is unreadable, so the stamp decides
+
+    def still_holds(self, oid: Oid, place: Place) -> bool:
+        """Whether a small file with a new stamp holds its blob. It is hashed at once; a larger one is not."""
+        with suppress(OSError, ChangedError), os.fdopen(open_regular(place.path)) as file:
+            stamp = Stamp.of_fd(file.fileno())
+            return self._is_quick(place.path, stamp) and self._is_same(oid, place.path, file.fileno(), stamp)
+        return False
 
     def hangs(self, oid: Oid) -> bool:
         """Whether a blob has a file on a mount that hangs, and no other."""
@@ -321,8 +345,8 @@ class Store:
         # Only the device changed. For a small file, a transaction would cost more than hashing it after each start.
         if stamp != place.stamp and stamp.ctime_ns == place.stamp.ctime_ns and not is_small:
             with self._noting(oid):
-                if self._is_still(oid, place.path):
-                    self.index.put_place(oid, Place(place.path, stamp))
+                if (now := self.index.place_of(oid, place.path)) is not None:  # else it was republished
+                    self.index.put_place(oid, Place(place.path, stamp, now.reasons))
         return OpenBlob(fd, oid, place.path, stamp, withdraw, is_same)
 
     def _is_quick(self, path: Path, found: Stamp) -> bool:
@@ -359,6 +383,7 @@ class Store:
         self,
         path: Path,
         manifest: Manifest | EncodedManifest,
+        reasons: Reasons,
         *,
         stamp: Stamp | None = None,
         signatures: Iterable[ManifestSignature] = (),
@@ -368,6 +393,7 @@ class Store:
         """Records that a file holds a blob, after its bytes were verified. The result lists only this file.
 
         Args:
+            reasons: why it is served. They replace those of an earlier record of this path.
             stamp: the file's stamp at verification; None takes the current stamp.
             is_computed: this machine hashed every chunk itself, with SHA-256 as well.
             has_sidecars: write sidecars for a small blob too.
@@ -385,7 +411,7 @@ class Store:
                     _one_per_key(*self.signatures(manifest.id, manifest.oid), *signatures)
                 )
             with self._changing():
-                self.adopt_small([HashedFile(str(path), manifest, stamp, is_computed, text)])
+                self.adopt_small([HashedFile(str(path), manifest, stamp, reasons, is_computed, text)])
                 blob = self.index.blob(manifest.oid, only=path)
             assert blob is not None
             return blob
@@ -394,7 +420,7 @@ class Store:
         with self.index.change():  # `gc` and `forget` remove a manifest whose blob has no record
             self.sidecars.write_manifest(manifest.id, manifest.oid, encoded)
             self.sidecars.add_signatures(manifest.id, manifest.oid, signatures)
-            return self.record(Place(path, stamp), manifest.oid, known)
+            return self.record(Place(path, stamp, reasons), manifest.oid, known)
 
     def adopt_small(self, files: Sequence[HashedFile], *, is_signed: bool = False) -> None:
         """As `adopt`, for many files of the record log in one transaction.
@@ -418,17 +444,19 @@ class Store:
                 file.signatures,
                 encoded,
             )
-            rows.append((os.fsencode(file.path), file.stamp, manifest.oid.raw, row))
+            rows.append(
+                (os.fsencode(file.path), file.stamp, manifest.oid.raw, row, encode_reasons(file.reasons))
+            )
         with self._changing():
             self.index.put_small(rows)
 
-    def adopt_bare(self, path: Path, oid: Oid, *, stamp: Stamp | None = None) -> Blob:
+    def adopt_bare(self, path: Path, oid: Oid, reasons: Reasons, *, stamp: Stamp | None = None) -> Blob:
         """As `adopt`, for a blob whose SHA-256 was proven as a whole and that has no manifest."""
         path = path.absolute()
         if stamp is None:
             with map_os_errors(f"cannot add {str(path)!r} to the index"):
                 stamp = Stamp.of(path.lstat())
-        return self.record(Place(path, stamp), oid, None)
+        return self.record(Place(path, stamp, reasons), oid, None)
 
     def record(self, place: Place, oid: Oid, known: KnownManifest | None) -> Blob:
         """Adds a file and its manifest to the index. The manifest must already be stored.
@@ -511,6 +539,7 @@ class Store:
             self.sidecars.drop_blob(oid)
         else:
             computed = [known for known in self.index.manifests.of(oid) if known.is_computed]
+            self.access.remember(oid, blob.places)
             self.sidecars.write_blob(blob, computed)
 
     def withdraw(self, oid: Oid, path: Path | None = None) -> None:
@@ -523,11 +552,7 @@ class Store:
         with self._noting(*(oid for oid, _ in files)) if files else nullcontext():
             for oid, path in files:
                 if (place := self.index.place_of(oid, path)) is not None:
-                    self.index.put_place(oid, Place(path, place.stamp, is_suspect=True))
-
-    def _is_still(self, oid: Oid, path: Path) -> bool:
-        """Whether the index still maps a file to this blob. It may have been republished during a check."""
-        return self.index.place_of(oid, path) is not None
+                    self.index.put_place(oid, Place(path, place.stamp, place.reasons, is_suspect=True))
 
     def drop_place(self, oid: Oid, path: Path) -> None:
         """Forgets that a file holds a blob."""
@@ -576,7 +601,7 @@ class Store:
                 if size + blob.size > UNRECORDED_BYTES_MAX or len(checks) == FILES_MAX:
                     yield from self._record_checks(checks)
                     checks, size = [], 0
-                checks.append((blob.oid, place, _hashed(place.path, blob, manifest, progress)))
+                checks.append((blob.oid, place, _hashed(place, blob, manifest, progress)))
                 size += blob.size
         yield from self._record_checks(checks)
 
@@ -593,7 +618,7 @@ class Store:
         republished = set()
         with self._noting(*(oid for oid, _, _ in news)) if news else nullcontext():
             for oid, path, found in news:
-                if not self._is_still(oid, path):
+                if (now := self.index.place_of(oid, path)) is None:
                     republished.add(path)
                     continue
                 if found.path != path:  # the file was moved, and a symlink leads to it
@@ -601,7 +626,7 @@ class Store:
                         note_found(self.root, found.path)
                     self.index.drop_place(path)
                     self.index.drop_place(found.path)
-                self.index.put_place(oid, found)
+                self.index.put_place(oid, replace(found, reasons=now.reasons))
         return [
             (oid, place.path, found is not None and not found.is_suspect and place.path not in republished)
             for oid, place, found in checks
@@ -872,16 +897,17 @@ def _with_suspects(blob: Blob) -> Blob:
 
 
 def _hashed(
-    path: Path, blob: Blob, manifest: Manifest | None, progress: Callable[[int], None] | None
+    place: Place, blob: Blob, manifest: Manifest | None, progress: Callable[[int], None] | None
 ) -> Place | None:
     """Checks a file by manifest or SHA-256, and returns its new record. None if it cannot be read."""
     from megalfs.engine.store.verify import holds_blob
 
+    path = place.path
     with suppress(OSError):
         real = path.resolve(strict=True) if path.is_symlink() else path
         if (read := holds_blob(real, blob, manifest, progress)) is not None:
             stamp, is_right = read
-            return Place(real if is_right else path, stamp, not is_right, not is_right)
+            return Place(real if is_right else path, stamp, place.reasons, not is_right, not is_right)
     return None
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def borrow_records(source: Root, target: Root) -> None:
     """Gives a new root the key, and the records from which it builds its index.
 
-    The access rules come first, and an error ends the copying, so private files stay private.
+    The access lists come first, and an error ends the copying. In a root of format 1, only they keep files private.
     """
     with suppress(OSError, MegalfsError):
         if source.identity.load_key() is not None:  # a symlink, so that a killed pull leaves no secret behind

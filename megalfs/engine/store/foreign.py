@@ -14,7 +14,9 @@ if TYPE_CHECKING:
 
     from megalfs.engine.disk.stamp import Stamp
     from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.store.blob_access import Why
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.reasons import Reasons
 
 
 class Download(Protocol):
@@ -56,7 +58,7 @@ class ForeignOwner(Protocol):
     def restore_name(self, blob: Path) -> None:
         """Gives a blob in a cache its name back, if a node has freed it for a client."""
 
-    def take_up(self, store: Store, path: Path, oid: Oid, progress: Callable[[int], None]) -> bool:
+    def take_up(self, store: Store, path: Path, oid: Oid, progress: Callable[[int], None], why: Why) -> bool:
         """Hashes a file that a pull has asked for, and records it if it is the blob. It stays the owner's."""
 
     def mark_unsynced(self, blob: Path, fd: int) -> None:
@@ -78,9 +80,6 @@ class FoundFiles(Protocol):
     def has(self, oid: Oid) -> bool:
         """Whether a file from the last scan may hold the blob."""
 
-    def may_have(self, oid: Oid) -> bool:
-        """As `has`, but a file on a mount that hangs counts too."""
-
     def among(self, oids: Iterable[Oid]) -> set[Oid]:
         """Those of the blobs that `take_up` would look at."""
 
@@ -101,11 +100,5 @@ class FoundFiles(Protocol):
     def read(self, oid: Oid, *, bytes_max: int) -> bytes | None:
         """The proven bytes of a short blob."""
 
-    def is_private(self, oid: Oid) -> bool:
-        """Whether an id from `refresh` is for the cluster only."""
-
-    def is_public(self, oid: Oid) -> bool:
-        """Whether this process has seen the file in a public model."""
-
-    def share(self, oids: Iterable[Oid], open_up: Callable[..., None]) -> list[Oid]:
-        """Makes files public. Returns those that were not public before."""
+    def reasons(self, oids: Iterable[Oid]) -> dict[Oid, Reasons]:
+        """The reasons of those ids that `refresh` has returned. They count until a blob is recorded."""

@@ -21,6 +21,7 @@ from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.store.index_file import IS_LARGE, MIB, IndexFile
 from megalfs.engine.store.index_manifests import ManifestTable
 from megalfs.engine.store.index_names import NameTable
+from megalfs.engine.store.reasons import Reason, Reasons, decode_reasons, encode_reasons
 from megalfs.engine.store.record_log import RecordLog
 from megalfs.engine.store.small_tables import NewRecords, put_files, take_records
 
@@ -31,12 +32,20 @@ if TYPE_CHECKING:
     from megalfs.engine.store.small_tables import SmallFile
 
 
-_PLACE_COLUMNS = "path, dev, ino, size, mtime_ns, ctime_ns, suspect"
+_PLACE_COLUMNS = "path, dev, ino, size, mtime_ns, ctime_ns, suspect, reasons"
+# The query seeks from each text to the next, since 100,000 files may have the same one.
+_DISTINCT_REASONS = """
+WITH RECURSIVE texts (text) AS (
+  SELECT min(reasons) FROM places WHERE reasons != 'public'
+  UNION ALL SELECT (SELECT min(reasons) FROM places WHERE reasons != 'public' AND reasons > text)
+  FROM texts WHERE text IS NOT NULL
+) SELECT text FROM texts WHERE text IS NOT NULL
+"""
 PLACES_AT_ONCE = 16
 
 
 class Place(Struct, frozen=True):
-    """One file that holds or held a blob.
+    """One file that holds or held a blob, and the reasons why it is served.
 
     A suspect file has changed, and is not served until it is hashed again. A refuted file is a suspect file whose new
     hash did not match. Its `stamp` belongs to the new content.
@@ -44,6 +53,7 @@ class Place(Struct, frozen=True):
 
     path: Path
     stamp: Stamp
+    reasons: Reasons
     is_suspect: bool = False
     is_refuted: bool = False
 
@@ -85,7 +95,7 @@ class Index:
         self._on_changed = changed
         self._changed: set[bytes] = set()
         self._new: NewRecords | None = None
-        self._has_dropped = False  # this transaction forgets a file
+        self._has_dropped = False  # this transaction forgets a file, or changes its reasons
 
     # Reading.
 
@@ -111,7 +121,7 @@ class Index:
         with self.file.lock:  # four queries for all blobs, instead of four for each
             rows = ask("SELECT oid, size, pinned, added FROM blobs WHERE {} ORDER BY added, oid")
             query = f"SELECT {_PLACE_COLUMNS}, oid FROM places WHERE {{}} ORDER BY suspect, path"  # noqa: S608 - constant
-            places = _grouped((row[7], row) for row in ask(query))
+            places = _grouped((row[8], row) for row in ask(query))
             query = (
                 "SELECT oid, id FROM all_manifests WHERE {} AND NOT is_refuted ORDER BY is_computed DESC, id"
             )
@@ -123,7 +133,7 @@ class Index:
                 size,
                 bool(pinned),
                 added,
-                tuple(_place(row[:7]) for row in places.get(oid, ())),
+                tuple(_place(row) for row in places.get(oid, ())),
                 tuple(map(ManifestId, manifests.get(oid, ()))),
                 tuple(Path(os.fsdecode(path)) for path in directories.get(oid, ())),
             )
@@ -199,6 +209,42 @@ class Index:
                 return
             after = rows[-1][0]
 
+    def places_of(self, oids: Iterable[Oid], *, are_distinct: bool = False) -> list[tuple[Oid, Place]]:
+        """The files of many blobs. With `are_distinct`, only one of those with the same blob and reasons."""
+        query = f"SELECT {_PLACE_COLUMNS}, oid FROM places WHERE oid IN ({{}})"  # noqa: S608 - constant
+        rows = self.file.ask_in(
+            query + " GROUP BY oid, reasons" * are_distinct, list({oid.raw for oid in oids})
+        )
+        return [(Oid(row[8]), _place(row)) for row in rows]
+
+    def reasons_at(self, paths: Iterable[str]) -> dict[tuple[str, Oid], Reasons]:
+        """The reasons of the recorded files among some paths, by path and blob."""
+        query = "SELECT path, oid, reasons FROM places WHERE path IN ({})"
+        rows = self.file.ask_in(query, [os.fsencode(path) for path in paths])
+        return {(os.fsdecode(path), Oid(raw)): decode_reasons(text) for path, raw, text in rows}
+
+    def places_at_or_below(self, path: Path) -> list[tuple[Oid, Place]]:
+        """The file at a path, or the files below it."""
+        query = f"SELECT {_PLACE_COLUMNS}, oid FROM places WHERE path = ? OR (path > ? AND path < ?)"  # noqa: S608
+        name = os.fsencode(path)
+        return [(Oid(row[8]), _place(row)) for row in self.file.ask(query, (name, name + b"/", name + b"0"))]
+
+    def places_with(self, is_wanted: Callable[[Reason], bool]) -> list[tuple[Oid, Place]]:
+        """The files that have a wanted reason. Those that are only `PUBLIC` are left out."""
+        query = f"SELECT {_PLACE_COLUMNS}, oid FROM places WHERE reasons != 'public' AND reasons = ?"  # noqa: S608
+        texts = (
+            row for row in self.file.ask(_DISTINCT_REASONS, ()) if any(map(is_wanted, decode_reasons(row[0])))
+        )
+        return [(Oid(row[8]), _place(row)) for text in texts for row in self.file.ask(query, text)]
+
+    def special_reasons(self) -> set[Reason]:
+        """The reasons of all files that are not only `PUBLIC`."""
+        return {reason for (text,) in self.file.ask(_DISTINCT_REASONS, ()) for reason in decode_reasons(text)}
+
+    def reasons_of(self, oids: Sequence[bytes]) -> list[tuple[Any, ...]]:
+        """The raw oid, the path and the encoded reasons of each file of some blobs."""
+        return self.file.ask_in("SELECT oid, path, reasons FROM places WHERE oid IN ({})", oids)
+
     def first_files(self, oids: Iterable[Oid]) -> dict[bytes, tuple[bytes, Stamp]]:
         """The path and stamp of each blob's first file, by raw oid. Suspect files are left out."""
         query = """SELECT blobs.oid, path, dev, ino, places.size, mtime_ns, ctime_ns FROM blobs CROSS JOIN places
@@ -215,7 +261,7 @@ class Index:
         """Which blob a file is recorded to hold."""
         query = f"SELECT {_PLACE_COLUMNS}, oid FROM places WHERE path = ?"  # noqa: S608 - constant
         rows = self.file.ask(query, (os.fsencode(path),))
-        return (Oid(rows[0][7]), _place(rows[0][:7])) if rows else None
+        return (Oid(rows[0][8]), _place(rows[0])) if rows else None
 
     def place_of(self, oid: Oid, path: Path) -> Place | None:
         """The record of a file, if the file is recorded to hold this blob."""
@@ -330,9 +376,16 @@ class Index:
 
     def put_place(self, oid: Oid, place: Place) -> None:
         """Records that a file holds a blob; a file holds one at a time. If it may have held another, drop it first."""
-        row = (*place.stamp.fields(), place.is_suspect + place.is_refuted)
-        query = "INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+        row = (*place.stamp.fields(), place.is_suspect + place.is_refuted, encode_reasons(place.reasons))
+        query = "INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
         self.file.execute(query, (os.fsencode(place.path), oid.raw, *row))
+
+    def set_reasons(self, oid: Oid, path: Path, reasons: Reasons) -> None:
+        """Replaces the reasons of a blob's file."""
+        self._changed.add(oid.raw)
+        self._has_dropped = True
+        query = "UPDATE places SET reasons = ? WHERE path = ? AND oid = ?"
+        self.file.execute(query, (encode_reasons(reasons), os.fsencode(path), oid.raw))
 
     def put_small(self, files: Sequence[SmallFile]) -> None:
         """Records files of small blobs by path, with manifests for the record log."""
@@ -373,4 +426,4 @@ def _grouped(rows: Iterable[tuple[Any, ...]]) -> dict[bytes, list[Any]]:
 
 
 def _place(row: tuple[Any, ...]) -> Place:
-    return Place(Path(os.fsdecode(row[0])), Stamp(*row[1:6]), row[6] > 0, row[6] > 1)
+    return Place(Path(os.fsdecode(row[0])), Stamp(*row[1:6]), decode_reasons(row[7]), row[6] > 0, row[6] > 1)

@@ -43,11 +43,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SCHEMA_VERSION = 2
+SCHEMA_VERSION = 3
 BUSY_TIMEOUT_S = 20.0  # a transaction takes milliseconds; 20 s means a failing disk
 MIB, IS_LARGE = "(size >> 20)", "size >= 1048576"
 # Queries also work without it, so it is no part of the schema's version.
 _BY_SIZE = f"CREATE INDEX IF NOT EXISTS blobs_by_size ON blobs ({MIB}, added) WHERE {IS_LARGE}"
+_BY_REASONS = "CREATE INDEX places_by_reasons ON places (reasons) WHERE reasons != 'public'"
 _SCHEMA = f"""
 BEGIN;
 CREATE TABLE blobs (
@@ -56,8 +57,9 @@ CREATE TABLE blobs (
 {_BY_SIZE};
 CREATE TABLE places (
   path BLOB PRIMARY KEY, oid BLOB NOT NULL, dev INTEGER NOT NULL, ino INTEGER NOT NULL, size INTEGER NOT NULL,
-  mtime_ns INTEGER NOT NULL, ctime_ns INTEGER NOT NULL, suspect INTEGER NOT NULL
+  mtime_ns INTEGER NOT NULL, ctime_ns INTEGER NOT NULL, suspect INTEGER NOT NULL, reasons TEXT NOT NULL
 ) WITHOUT ROWID;
+{_BY_REASONS};
 CREATE INDEX places_of_oid ON places (oid);
 CREATE TABLE directories (path BLOB PRIMARY KEY, oid BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE manifests (
@@ -288,7 +290,7 @@ class IndexFile:
         return self._connection
 
     def _follow_restore(self) -> None:
-        """Rebuilds an index outside a root that was restored from a backup. Its later files have no access lists."""
+        """Rebuilds an index outside a root that was restored from a backup, so that it matches the root's records."""
         made = f"root-{(self._root.path / 'root.json').stat().st_ctime_ns}"
         marks = list(self._path.parent.glob("root-*"))
         if [mark.name for mark in marks] != [made]:
@@ -354,7 +356,13 @@ class IndexFile:
         ino = self._current_ino()  # first, so that a later rebuild is noticed
         connection = _connect(self._path)
         try:
-            is_good = connection.execute("PRAGMA user_version").fetchone()[0] == SCHEMA_VERSION
+            version = connection.execute("PRAGMA user_version").fetchone()[0]
+            if version == 2 and not self._root.is_current:  # it may know more than a damaged record log
+                connection.executescript(
+                    "BEGIN IMMEDIATE; ALTER TABLE places ADD COLUMN reasons TEXT NOT NULL DEFAULT '';"
+                    f"{_BY_REASONS}; PRAGMA user_version = {(version := 3)}; COMMIT;"
+                )
+            is_good = version == SCHEMA_VERSION
             is_good = is_good and connection.execute("PRAGMA quick_check(1)").fetchone()[0] == "ok"
         except sqlite3.Error as error:
             connection.close()

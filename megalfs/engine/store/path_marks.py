@@ -1,7 +1,7 @@
 """Facts about paths that the index does not hold: the user unpublished a path, a pull created it, or it was found.
 
 Marks are files in the root, so they survive `repair` and need no lock. A data set has too many found files for that, so
-found files of up to `LOGGED_BYTES_MAX` share one log.
+they share one log.
 """
 
 from __future__ import annotations
@@ -25,9 +25,8 @@ from megalfs.engine.disk.files import (
 )
 from megalfs.engine.disk.key_log import key_log
 from megalfs.engine.disk.mounts import is_gone
-from megalfs.engine.disk.stamp import stamp_of
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.store.record_log import LOGGED_BYTES_MAX
+from megalfs.engine.store.reasons import FOUND, HUB, Reasons, gated
 from megalfs.errors import MegalfsError, UsageError
 
 if TYPE_CHECKING:
@@ -37,9 +36,10 @@ if TYPE_CHECKING:
 
 _UNPUBLISHED = "unpublished"
 _PULLED = "pulled"
-_FOUND = "found"
-_FOUND_LOG = "found-1.log"
-_ANY_INODE = "any"
+FOUND_LOG = "found-1.log"
+HUB_ANSWERS = "hub-answers-1.log"  # the last word of the Hub about a found file, by oid
+_BY_ANSWER = {"public": HUB, "gated": gated()}
+ANY_INODE = "any"
 
 
 def spellings(path: Path) -> set[Path]:
@@ -157,14 +157,14 @@ def note_found(root: Root, path: Path) -> None:
     """
     if root.is_read_only:  # the file gets no record either
         return
-    real, stamp = real_path(path), None
-    with suppress(MegalfsError, OSError):
-        stamp = stamp_of(real)
     with map_os_errors(f"cannot write to the root {str(root.path)!r}"):
-        if stamp is not None and stamp.size <= LOGGED_BYTES_MAX:
-            key_log(root.host, _FOUND_LOG).put(_mark_name(real), _ANY_INODE)
-        else:
-            _write_note(root, _mark_name(real), _ANY_INODE)
+        _replace_note(root, _mark_name(real_path(path)), ANY_INODE)
+
+
+def found_reasons(root: Root, oids: Iterable[Oid]) -> dict[Oid, Reasons]:
+    """The reasons of found files before their first record. Only the Hub's answer gives them readers."""
+    words = key_log(root.host, HUB_ANSWERS).read()
+    return {oid: _BY_ANSWER.get(words.get(str(oid), ""), FOUND) for oid in oids}
 
 
 def note_writing(root: Root, path: Path) -> None:
@@ -173,16 +173,14 @@ def note_writing(root: Root, path: Path) -> None:
     A found file stays found until it is replaced, so its note is narrowed to its inode. Any other note is removed,
     because the new file may get the inode number of a deleted one.
     """
-    for name, inodes in _notes_of(root, path).items():
+    for name, noted in _notes_of(root, path).items():
         with suppress(MegalfsError, OSError):
-            _replace_note(root, name, _inode(path) if _covers(inodes, path) else "")
+            _replace_note(root, name, _inode(path) if _covers(noted, path) else "")
 
 
 def note_creating(root: Root, files: Iterable[tuple[str, str]]) -> None:
     """As `note_writing`, for many files that do not exist. Each is a directory and a name."""
-    notes = set(key_log(root.host, _FOUND_LOG).read())
-    with suppress(OSError):
-        notes.update(note.name for note in (root.host / _FOUND).iterdir())
+    notes = set(key_log(root.host, FOUND_LOG).read())
     spelled = cache(lambda directory: {str(Path(directory).absolute()), os.path.realpath(directory)})
     for directory, name in files if notes else ():
         for note in notes.intersection(_mark_name(f"{each}/{name}") for each in spelled(directory)):
@@ -192,22 +190,12 @@ def note_creating(root: Root, files: Iterable[tuple[str, str]]) -> None:
 
 def is_found(root: Root, path: Path) -> bool:
     """Whether a file was there before megalfs, and megalfs has not replaced it."""
-    return any(_covers(inodes, path) for inodes in _notes_of(root, path).values())
+    return any(_covers(noted, path) for noted in _notes_of(root, path).values())
 
 
 def was_found(root: Root, path: Path) -> bool:
     """As `is_found`, for a file that is gone."""
-    return any(_ANY_INODE in inodes for inodes in _notes_of(root, path).values())
-
-
-def unpack_found_log(root: Root) -> None:
-    """Gives each logged note a file, for a version that does not know the log."""
-    log = key_log(root.host, _FOUND_LOG)
-    with map_os_errors("cannot write the notes of found files"):
-        for name, inode in dict(log.read()).items():
-            if _read_note(root, name) != _ANY_INODE:
-                _write_note(root, name, inode)
-            log.put(name, "")
+    return ANY_INODE in _notes_of(root, path).values()
 
 
 def _inode(path: Path) -> str:
@@ -215,55 +203,25 @@ def _inode(path: Path) -> str:
     try:
         return str(path.stat().st_ino)
     except OSError as error:
-        return "" if error.errno in ABSENT else _ANY_INODE
+        return "" if error.errno in ABSENT else ANY_INODE
 
 
-def _covers(inodes: set[str], path: Path) -> bool:
-    return bool(inode := _inode(path)) and (inode in inodes or _ANY_INODE in {inode, *inodes})
+def _covers(noted: str, path: Path) -> bool:
+    return bool(inode := _inode(path)) and (inode == noted or ANY_INODE in {inode, noted})
 
 
-def _notes_of(root: Root, path: Path) -> dict[str, set[str]]:
+def _notes_of(root: Root, path: Path) -> dict[str, str]:
     """The inodes in the notes of a path, by name. Its directory may have been moved and linked back since."""
-    logged = key_log(root.host, _FOUND_LOG).read()
-    if not logged and not _has_notes(root):  # this runs for each of many files
+    logged = key_log(root.host, FOUND_LOG).read()
+    if not logged:  # this runs for each of many files
         return {}
     names = {_mark_name(path.absolute()), _mark_name(real_path(path))}
-    return {
-        name: inodes for name in names if (inodes := {logged.get(name, ""), _read_note(root, name)} - {""})
-    }
-
-
-def _has_notes(root: Root) -> bool:
-    path = f"{root.host}/{_FOUND}"
-    with map_os_errors(f"cannot read {path!r}"), suppress(FileNotFoundError):
-        return bool(os.lstat(path))
-    return False
-
-
-def _read_note(root: Root, name: str) -> str:
-    path = f"{root.host}/{_FOUND}/{name}"
-    with (
-        map_os_errors(f"cannot read {path!r}"),
-        suppress(FileNotFoundError, NotADirectoryError),
-        open(path, encoding="latin-1") as note,  # noqa: PTH123
-    ):
-        return note.read().partition(":")[2].strip() or _ANY_INODE
-    return ""
-
-
-def _write_note(root: Root, name: str, inode: str) -> None:
-    (root.host / _FOUND).mkdir(mode=0o700, exist_ok=True)
-    write_atomic(root.host / _FOUND / name, b"\n" if inode == _ANY_INODE else f":{inode}\n".encode())
+    return {name: inode for name in names if (inode := logged.get(name))}
 
 
 def _replace_note(root: Root, name: str, inode: str) -> None:
-    """Changes a note wherever it is stored. An empty inode removes it."""
-    if not inode:
-        (root.host / _FOUND / name).unlink(missing_ok=True)
-    elif _read_note(root, name):
-        _write_note(root, name, inode)
-    if name in (log := key_log(root.host, _FOUND_LOG)).read():
-        log.put(name, inode)
+    """An empty inode removes the note."""
+    key_log(root.host, FOUND_LOG).put(name, inode)
 
 
 def _mark(root: Root, kind: str, path: Path) -> Path:

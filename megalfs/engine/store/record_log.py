@@ -45,6 +45,7 @@ class BlobRecord(Struct, array_like=True, gc=False):
     added_s: int
     places: list[PlaceRow]
     manifests: list[ManifestRow]
+    reasons: list[str] = []  # of each place; older releases skip this field
 
 
 class RecordLog:

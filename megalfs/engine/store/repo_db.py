@@ -18,7 +18,8 @@ from megalfs.engine.disk.database import open_database
 from megalfs.errors import BusyError, PolicyError, SpaceError, StoreError
 
 BUSY_S_MAX = 10.0
-SCHEMA_VERSION = 9
+SCHEMA_VERSION = 10
+OLDER_VERSION = 9  # the last one with the table `restricted`; see upgrade.py
 
 # One script per schema version. The first creates the tables of the predecessor system; the others add ours. Existing
 # roots were made by each of them, so never edit a script. Append a new one instead.
@@ -89,6 +90,17 @@ _MIGRATIONS = (
         repo_id TEXT NOT NULL REFERENCES repos ON DELETE CASCADE, name TEXT NOT NULL,
         PRIMARY KEY (repo_id, name)) STRICT;
     """,
+    """
+    CREATE TABLE opened (subject TEXT PRIMARY KEY) STRICT;
+    INSERT INTO opened SELECT DISTINCT subject FROM restricted
+        WHERE subject LIKE 'did:repo:%' AND subject NOT IN (SELECT subject FROM readers);
+    DELETE FROM readers WHERE subject NOT LIKE '/%' AND subject NOT LIKE 'did:repo:%';
+    DROP TABLE restricted;
+    """,
+)
+UNDO_REASONS = (
+    "DROP TABLE opened",
+    "CREATE TABLE restricted (oid TEXT NOT NULL, subject TEXT NOT NULL, PRIMARY KEY (oid, subject)) STRICT",
 )
 assert len(_MIGRATIONS) == SCHEMA_VERSION
 
@@ -96,8 +108,14 @@ assert len(_MIGRATIONS) == SCHEMA_VERSION
 class RepoDb:
     """A connection that any thread of the process may use, one at a time."""
 
-    def __init__(self, path: Path, migrations: Sequence[str] = _MIGRATIONS) -> None:
-        """`migrations` has one script for each version of the file."""
+    def __init__(
+        self, path: Path, migrations: Sequence[str] = _MIGRATIONS, *, is_upgraded: bool = True
+    ) -> None:
+        """
+        Args:
+            migrations: one script for each version of the file.
+            is_upgraded: False leaves the file in its version, for the upgrade of a root.
+        """
         self._path = path
         self._lock = threading.RLock()
         with self._mapped():
@@ -106,7 +124,8 @@ class RepoDb:
             if self._db.execute("PRAGMA synchronous").fetchall()[0][0]:  # else the file system cannot sync
                 self._db.execute("PRAGMA synchronous = EXTRA")  # FULL can lose the last commit in a power cut
             self._db.execute("PRAGMA foreign_keys = ON")
-        self._migrate(migrations)
+        if is_upgraded:
+            self._migrate(migrations)
 
     def close(self) -> None:
         """Closes the file."""
@@ -142,6 +161,17 @@ class RepoDb:
         (row,) = self.rows("PRAGMA data_version")
         assert isinstance(row[0], int)
         return row[0]
+
+    @property
+    def changes(self) -> tuple[int, int]:
+        """A value that changes when this or any other connection writes."""
+        return self.version, self._db.total_changes
+
+    def upgrade(self, version: int = SCHEMA_VERSION) -> int:
+        """Brings the file to at least a version, and returns the one that it has."""
+        if (found := int(str(self.rows("PRAGMA user_version")[0][0]))) < version:
+            self._migrate(_MIGRATIONS[:version])
+        return max(found, version)
 
     def _migrate(self, migrations: Sequence[str]) -> None:
         if self.rows("PRAGMA user_version") == [(len(migrations),)]:

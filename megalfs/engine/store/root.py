@@ -16,7 +16,9 @@ machine that created the root, so that process records stay comparable.
     settings-sources.json         per host: the files that last set `keep` and `allow_keys`
     places/<oid>.json names/      per host: the files of each blob, signed names and the highest seq seen
     places/small-1.log            per host: files and manifests of all small blobs
-    found/ found-1.log            per host: the files that were there before megalfs
+    format-2 partials             per host: these two files mark the format of its records; see upgrade.py
+    arriving/ last-reasons-1.log  per host: the access lists of unfinished pulls, and of blobs whose files are gone
+    found-1.log hub-answers-1.log per host: the files that were there before megalfs, and which of them are public
     pushed-1.log                  per host: the objects that must stay, since they were pushed to or from its node
     hub-lists/                    per host: the large files of each Hub commit that a client has loaded
     hub-directories/              the commit and files of each `pull hf://... -o DIR`; shared by all hosts
@@ -37,6 +39,7 @@ from msgspec import Struct
 from megalfs.config import ANOTHER_ROOT
 from megalfs.engine.disk.files import (
     DISK_FAILURES,
+    Json,
     call_libc,
     is_network_file_system,
     leave_to_owner,
@@ -65,7 +68,7 @@ if TYPE_CHECKING:
 
     from megalfs.engine.formats.ids import Oid
 
-ROOT_VERSION = 1
+ROOT_VERSION = 2  # a root that several hosts share keeps version 1; see upgrade.py
 _LOCAL_BASES = ("/var/tmp", "/tmp")  # noqa: S108 - owner and mode of what is made there are checked
 _HOST_LINK = "host"  # in a local directory: a symlink whose text says which host of which root uses it
 PROBE_BYTES = 64 << 10
@@ -116,7 +119,9 @@ class Root(Struct, frozen=True):
         cls, path: Path, machine: str, is_network: bool | None, local_base: Path | None, *, create: bool
     ) -> Self:
         is_damaged = (path / "manifests").is_dir()
-        maker = _read_marker(path, machine) or (_make(path, machine) if create or is_damaged else None)
+        maker = _read_marker(path, machine)
+        if maker is None and (create or is_damaged):
+            maker = _make(path, machine, may_be_shared=is_damaged or is_network)
         if maker is None:
             raise NotFoundError(
                 f"no megalfs root at {str(path)!r}", hint="megalfs publish, seed or auth init creates one"
@@ -207,7 +212,22 @@ class Root(Struct, frozen=True):
     @property
     def partials(self) -> Path:
         """One file for each directory that a partial was made in, so that `gc` finds them."""
-        return self.host / "partials"
+        return self.host / "partials-2"
+
+    @property
+    def format_file(self) -> Path:
+        """This file exists once the host's records have the present format."""
+        return self.host / "format-2"
+
+    @property
+    def is_current(self) -> bool:
+        """Whether `upgrade.py` has nothing to do."""
+        return os.access(self.format_file, os.F_OK)
+
+    def set_version(self, version: int) -> None:
+        """Changes the version in `root.json`."""
+        if (document := read_json(self.path / "root.json")) and document.get("version") != version:
+            _replace_marker(self.path, document | {"version": version})
 
     @property
     def groups(self) -> Path:
@@ -271,7 +291,7 @@ def _read_marker(path: Path, machine: str | None = None) -> str | None:
     if document is None:
         return None
     version, maker = document.get("version"), document.get("machine")
-    if version != ROOT_VERSION or not isinstance(maker, str):
+    if version not in {1, ROOT_VERSION} or not isinstance(maker, str):
         raise PolicyError(
             f"the root {str(path)!r} has version {version!r}, this megalfs reads {ROOT_VERSION}",
             hint="a newer megalfs wrote it: install that version again",
@@ -289,18 +309,24 @@ def _take_over(path: Path, maker: str, machine: str) -> str:
         return machine
     if is_in_use(path):
         return maker
-    marker, beside = path / "root.json", path / f".root.json.{nonce()}.tmp"
-    made = marker.stat()
-    write_json(beside, {"version": ROOT_VERSION, "machine": maker, "now": machine}, durable=True)
-    with suppress(OSError):  # the other hosts find their indexes by this time
-        os.utime(beside, ns=(made.st_atime_ns, made.st_mtime_ns))
-    beside.replace(marker)
+    _replace_marker(
+        path, (read_json(path / "root.json") or {"version": 1}) | {"machine": maker, "now": machine}
+    )
     if (path / "key.pem").exists():
         (path / MOVED).touch(mode=0o600)
     return machine
 
 
-def _make(path: Path, machine: str) -> str:
+def _replace_marker(path: Path, document: dict[str, Json]) -> None:
+    marker, beside = path / "root.json", path / f".root.json.{nonce()}.tmp"
+    made = marker.stat()
+    write_json(beside, document, durable=True)
+    with suppress(OSError):  # the other hosts find their indexes by this time
+        os.utime(beside, ns=(made.st_atime_ns, made.st_mtime_ns))
+    beside.replace(marker)
+
+
+def _make(path: Path, machine: str, *, may_be_shared: bool | None) -> str:
     marker = path / "root.json"
     is_new = not path.exists()
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -310,7 +336,8 @@ def _make(path: Path, machine: str) -> str:
             leave_to_owner(fd, path.parent)
         finally:
             os.close(fd)
-    content = f'{{"version": {ROOT_VERSION}, "machine": "{machine}"}}\n'.encode()
+    version = 1 if may_be_shared or is_network_file_system(path) else ROOT_VERSION
+    content = f'{{"version": {version}, "machine": "{machine}"}}\n'.encode()
     if not write_new(marker, content) and _read_marker(path) is None:  # else another process was first
         with marker.open("rb"):  # it can be read, so it is damaged
             pass

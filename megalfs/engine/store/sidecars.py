@@ -39,6 +39,7 @@ from megalfs.engine.protocol.signing import (
 )
 from megalfs.engine.store.index import Blob, Index, Place
 from megalfs.engine.store.index_manifests import KnownManifest
+from megalfs.engine.store.reasons import decode_reasons, encode_reasons
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 
 if TYPE_CHECKING:
@@ -169,6 +170,7 @@ class Sidecars:
                 "stamp": list(place.stamp.fields()),
                 "suspect": place.is_suspect,
                 "refuted": place.is_refuted,
+                "reasons": encode_reasons(place.reasons),
             }
             for place in blob.places
         ]
@@ -267,7 +269,8 @@ def _place_of(entry: Json) -> Place | None:
             **others,
         }:
             stamp = Stamp(dev, ino, size, mtime_ns, ctime_ns)
-            return Place(Path(path), stamp, suspect, others.get("refuted") is True)
+            reasons = decode_reasons(str(others.get("reasons", "")))
+            return Place(Path(path), stamp, reasons, suspect, others.get("refuted") is True)
         case _:
             return None
 

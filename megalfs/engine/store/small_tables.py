@@ -1,12 +1,12 @@
 """The tables of the index for small blobs, and how their rows go to the record log and back.
 
-They extend schema 2 without changing it. A version that does not know them uses the same index: it finds the small
-blobs and their files, and serves them without manifests. The trigger notes the blobs that either version forgets.
+An index of release 0.1.0 lacks them. The trigger notes the blobs that are forgotten.
 """
 
 from __future__ import annotations
 
 import time
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from msgspec import Struct
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from megalfs.engine.disk.stamp import Stamp
     from megalfs.engine.store.record_log import ManifestRow, RecordLog
 
-    SmallFile: TypeAlias = tuple[bytes, Stamp, bytes, ManifestRow]  # path, stamp, oid, manifest
+    SmallFile: TypeAlias = tuple[bytes, Stamp, bytes, ManifestRow, str]  # path, stamp, oid, manifest, reasons
 
 _TABLES = (
     """CREATE TABLE small_manifests (
@@ -42,7 +42,9 @@ _TABLES = (
 _MANIFESTS = """
 SELECT oid, size, pinned, added, id, chunks, is_computed, is_signed, signatures, encoded
 FROM small_manifests JOIN blobs USING (oid) WHERE oid IN ({})"""
-_PLACES = "SELECT oid, path, dev, ino, size, mtime_ns, ctime_ns, suspect FROM places WHERE oid IN ({})"
+_PLACES = (
+    "SELECT oid, path, dev, ino, size, mtime_ns, ctime_ns, suspect, reasons FROM places WHERE oid IN ({})"
+)
 _PUT_MANIFEST = """
 INSERT INTO small_manifests VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET
   is_computed = max(is_computed, excluded.is_computed), is_signed = max(is_signed, excluded.is_signed),
@@ -77,8 +79,11 @@ def add_small_tables(connection: Connection, log: RecordLog) -> None:
         for oid, record in log.read():
             blob = oid, record.size, record.pinned, min(record.added_s, now_s)
             if connection.execute("INSERT OR IGNORE INTO blobs VALUES (?, ?, ?, ?)", blob).rowcount:
-                places = [(path, oid, *rest) for path, *rest in record.places]
-                connection.executemany("INSERT OR IGNORE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, ?)", places)
+                texts = chain(record.reasons, repeat(""))
+                places = [(path, oid, *rest, next(texts)) for path, *rest in record.places]
+                connection.executemany(
+                    "INSERT OR IGNORE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", places
+                )
             manifests = [(oid, *row) for row in record.manifests]
             connection.executemany(
                 "INSERT OR IGNORE INTO small_manifests VALUES (?, ?, ?, ?, ?, ?, ?)", manifests
@@ -92,20 +97,20 @@ def _has_tables(connection: Connection) -> bool:
 def put_files(connection: Connection, files: Sequence[SmallFile]) -> tuple[set[bytes], NewRecords | None]:
     """Inserts the rows of files. Returns the changed blobs, and their records if each file has a new blob."""
     now_s = time.time_ns() // 10**9
-    paths = list({path for path, _, _, _ in files})
+    paths = list({file[0] for file in files})
     changed = {oid for (oid,) in select_in(connection, "SELECT oid FROM places WHERE path IN ({})", paths)}
-    changed.update(oid for _, _, oid, _ in files)
-    blobs = ((_blob(oid), stamp.size, now_s) for _, stamp, oid, _ in files)
+    changed.update(file[2] for file in files)
+    blobs = ((_blob(oid), stamp.size, now_s) for _, stamp, oid, _, _ in files)
     added = connection.executemany("INSERT OR IGNORE INTO blobs VALUES (?, ?, 0, ?)", blobs).rowcount
-    places = ((_blob(path), _blob(oid), *stamp.fields()) for path, stamp, oid, _ in files)
-    connection.executemany("INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, 0)", places)
-    manifests = ((_blob(oid), _blob(row[0]), *row[1:-1], _blob(row[-1])) for _, _, oid, row in files)
+    places = ((_blob(path), _blob(oid), *stamp.fields(), why) for path, stamp, oid, _, why in files)
+    connection.executemany("INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, 0, ?)", places)
+    manifests = ((_blob(oid), _blob(row[0]), *row[1:-1], _blob(row[-1])) for _, _, oid, row, _ in files)
     connection.executemany(_PUT_MANIFEST, manifests)
     if not added == len(paths) == len(files):
         return changed, None
     records = {
-        oid: BlobRecord(stamp.size, 0, now_s, [(path, *stamp.fields(), 0)], [manifest])
-        for path, stamp, oid, manifest in files
+        oid: BlobRecord(stamp.size, 0, now_s, [(path, *stamp.fields(), 0)], [manifest], [why])
+        for path, stamp, oid, manifest, why in files
     }
     return changed, NewRecords(records, connection.total_changes)
 
@@ -124,7 +129,8 @@ def take_records(
         records.setdefault(row[0], BlobRecord(row[1], row[2], row[3], [], [])).manifests.append(row[4:])
     for row in select_in(connection, _PLACES, oids):
         if row[0] in records:
-            records[row[0]].places.append(row[1:])
+            records[row[0]].places.append(row[1:-1])
+            records[row[0]].reasons.append(row[-1])
     return {**forgotten, **records, **known}
 
 

@@ -342,7 +342,8 @@ class Announcer:
 
     def shareable(self, names: Sequence[SignedName]) -> list[SignedName]:
         """Leaves out followed names whose blobs have not begun to arrive, since they may be private. Blocks."""
-        unknown = self._store.index.unknown([each.record.oid for each in names]) - self.found
+        unknown = {each.record.oid for each in names} - self.found
+        unknown -= {oid for oid, _ in self._store.index.places_of(unknown)}
         unknown -= {driver.manifest.oid for driver in self._swarms.drivers()}
         own = self._peers.key.public
         return [

@@ -10,6 +10,7 @@ import os
 import re
 from binascii import unhexlify
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -161,6 +162,10 @@ def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:
         if oid not in begun:
             with store.index.change():
                 store.index.manifests.drop_noted(manifest_id)
+    for note in [] if report.is_dry else store.access.notes.unneeded(partial(_needs_list, store, begun)):
+        with suppress(OSError):
+            if silence_s(note) > TREE_AGE_S:  # else its pull may be about to write
+                note.unlink()
     for oid in store.index.unknown(store.orphans()) - begun:
         with _deciding(store, report):
             if store.find(oid) is not None or _is_new_tree(store.root, oid):
@@ -172,6 +177,12 @@ def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:
             if not report.is_dry:
                 with suppress(OSError):
                     (store.root.manifests / str(oid)).rmdir()
+
+
+def _needs_list(store: Store, begun: set[Oid], oid: str, target: str) -> bool:
+    """Whether a pull has left bytes of a blob that have no record."""
+    has_file = bool(target) and not is_gone(target)
+    return Oid.parse(oid) in begun or (has_file and store.index.place_at(Path(target)) is None)
 
 
 def _is_new_tree(root: Root, oid: Oid) -> bool:

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.formats.manifest_fields import EncodedManifest
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.reasons import Reasons
 
     T = TypeVar("T")
 
@@ -58,6 +59,7 @@ class NewFile(Struct, frozen=True):
     target: Path
     oid: Oid
     content: bytes
+    reasons: Reasons
     is_executable: bool
     may_replace: Callable[[], bool]
     below: Directory | None = None  # the directory of the file's tree
@@ -172,7 +174,12 @@ def _make(
                     os.unlink(part.name, dir_fd=part.dir_fd)
     derived = one_segment_manifests({part.file.oid: part.file.content for part in named if not part.manifest})
     return [
-        HashedFile(f"{part.directory}/{part.target_name}", part.manifest or derived[part.file.oid], stamp)
+        HashedFile(
+            f"{part.directory}/{part.target_name}",
+            part.manifest or derived[part.file.oid],
+            stamp,
+            part.file.reasons,
+        )
         for part, stamp in named.items()
     ]
 

@@ -178,7 +178,7 @@ class PatchKeeper:
 
     def _hold(self, row: Repo, oid: Oid, *, is_own: bool) -> bool:
         """Serves a bundle to the repository's readers. Returns False if a peer must send it first."""
-        store, is_usable = self._node.store, may_use(self._repos, row.id, oid)
+        store, is_usable = self._node.store, may_use(self._node.store, self._repos, row.id, oid)
         if is_usable and store.holds(oid):
             return True
         if not ((is_usable or is_own) and self._repos.bundle_path(str(oid)).exists()):

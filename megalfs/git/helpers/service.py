@@ -101,6 +101,7 @@ class RepoLayer:
             self.lfs.downloads,
             self.lfs.intake,
             self.lfs.shared,
+            access=node.access,
             repos=self.repos,
             p2p=self.p2p,
             serving=self.serving,

@@ -141,8 +141,6 @@ class CopyLfs:
             self._repos.put_large_file(other, oid)
         for oid in self._repos.forget_large_files(repo, unused):
             self._objects.release(oid)
-            if not self._node.store.holds(oid):
-                self._repos.access.release_pending(repo, oid, is_here=False)
 
 
 def used_by_copies(repos: Repos, oids: set[Oid], bytes_max: float = math.inf) -> list[tuple[RepoId, Oid]]:

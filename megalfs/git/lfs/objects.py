@@ -22,13 +22,16 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.publish.ingest import Published, publish, publish_many
 from megalfs.engine.publish.moves import follow_move
+from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.index import Place
+from megalfs.engine.store.reasons import CLUSTER, PUBLIC, Reasons
 from megalfs.engine.writing.link_file import LinkMode, link_file
 from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.git.lfs.setup import git
 from megalfs.git.lfs_settings import storage_at
 
 if TYPE_CHECKING:
+    from megalfs.engine.store.blob_access import BlobAccess, Why
     from megalfs.engine.store.blobs import Store
 
 HASHED_AT_ONCE = 2  # for large objects; each one occupies a core
@@ -105,6 +108,7 @@ class Objects:
             return True
         try:
             with self._store.open(oid) as opened:
+                reasons = self._store.access.for_new([oid], PUBLIC)[oid]
                 mode: LinkMode = "auto" if may_copy else "reflink"
                 link_file(
                     opened.path,
@@ -119,7 +123,7 @@ class Objects:
                 opened.check()
         except MegalfsError:
             return False
-        self._store.record(Place(own, Stamp.of(own.lstat())), oid, None)
+        self._store.record(Place(own, Stamp.of(own.lstat()), reasons), oid, None)
         return True
 
     def give(self, oid: Oid, storage: Path) -> None:
@@ -149,17 +153,25 @@ class Objects:
                 self._pushed.put(str(oid), _IMPORTED)
         return (self.directory / str(oid)).exists()
 
-    def take_in(self, path: Path, oid: Oid, *, progress: Callable[[int], None] | None = None) -> None:
+    def take_in(
+        self, path: Path, oid: Oid, reasons: Reasons, *, progress: Callable[[int], None] | None = None
+    ) -> None:
         """Publishes a git-lfs object under a path in this directory, which outlives the clone.
+
+        It gets `reasons` unless its bytes are private here.
 
         Raises:
             IntegrityError: the file's content does not match its oid.
         """
-        if (error := self.take_all({oid: path}, progress=progress).get(oid)) is not None:
+        if (error := self.take_all({oid: path}, {oid: reasons}, progress=progress).get(oid)) is not None:
             raise error
 
     def take_all(
-        self, files: Mapping[Oid, Path], *, progress: Callable[[int], None] | None = None
+        self,
+        files: Mapping[Oid, Path],
+        reasons: Mapping[Oid, Reasons],
+        *,
+        progress: Callable[[int], None] | None = None,
     ) -> dict[Oid, MegalfsError]:
         """As `take_in`, for many objects at once; returns the errors by oid."""
         errors: dict[Oid, MegalfsError] = {}
@@ -179,7 +191,7 @@ class Objects:
             except MegalfsError as error:
                 errors[oid] = error
         # All files are linked first, because hashing waits for a file whose ctime is too recent.
-        for own, published in self._publish(fresh, errors, progress):
+        for own, published in self._publish(fresh, named_by_oid(reasons), errors, progress):
             oid = Oid.parse(own.name)
             if published.oid != oid:
                 self._store.drop_place(published.oid, own)
@@ -194,17 +206,18 @@ class Objects:
     def _publish(
         self,
         paths: Sequence[Path],
+        why: Why,
         errors: dict[Oid, MegalfsError],
         progress: Callable[[int], None] | None,
     ) -> list[tuple[Path, Published]]:
         """Publishes the files together. After a failure it publishes them singly, to find each file's error."""
         with suppress(MegalfsError):
-            found = list(publish_many(self._store, paths, is_signed=True, progress=progress))
+            found = list(publish_many(self._store, paths, is_signed=True, progress=progress, why=why))
             return list(zip(paths, found, strict=True))
         done = []
         for path in paths:
             try:
-                done.append((path, publish(self._store, path, is_signed=True, progress=progress)))
+                done.append((path, publish(self._store, path, is_signed=True, progress=progress, why=why)))
             except MegalfsError as error:
                 errors[Oid.parse(path.name)] = error
         return done
@@ -278,28 +291,37 @@ class Intake:
         self._objects = objects
         self._slots = asyncio.Semaphore(HASHED_AT_ONCE)
         self._waiting: dict[Oid, Path] = {}
+        self._reasons: dict[Oid, Reasons] = {}  # of `_waiting`
         self._group: asyncio.Task[dict[Oid, MegalfsError]] | None = None  # will import `_waiting`
         self._taking: dict[Oid, asyncio.Task[dict[Oid, MegalfsError]]] = {}
 
     async def take_in(
-        self, path: Path, oid: Oid, *, size: int, progress: Callable[[int], None] | None = None
+        self,
+        path: Path,
+        oid: Oid,
+        reasons: Reasons,
+        *,
+        size: int,
+        progress: Callable[[int], None] | None = None,
     ) -> None:
         """As `Objects.take_in`."""
         if await asyncio.to_thread(self._objects.claim, oid):
             return
         if size > BULK_BYTES_MAX:
             async with self._slots:
-                await asyncio.to_thread(self._objects.take_in, path, oid, progress=progress)
-        elif (error := (await self.take_all({oid: path})).get(oid)) is not None:
+                await asyncio.to_thread(self._objects.take_in, path, oid, reasons, progress=progress)
+        elif (error := (await self.take_all({oid: path}, {oid: reasons})).get(oid)) is not None:
             raise error
 
-    async def take_all(self, files: Mapping[Oid, Path]) -> dict[Oid, MegalfsError]:
+    async def take_all(
+        self, files: Mapping[Oid, Path], reasons: Mapping[Oid, Reasons]
+    ) -> dict[Oid, MegalfsError]:
         """As `Objects.take_all`, for small objects. Concurrent callers share one import of each object."""
         for oid in files.keys() - self._taking.keys():
             if self._group is None:
                 self._group = asyncio.create_task(self._take_group())
             self._taking[oid] = self._group
-            self._waiting[oid] = files[oid]
+            self._waiting[oid], self._reasons[oid] = files[oid], reasons[oid]
         errors: dict[Oid, MegalfsError] = {}
         for task in {self._taking[oid] for oid in files}:
             errors |= await asyncio.shield(task)
@@ -308,11 +330,29 @@ class Intake:
     async def _take_group(self) -> dict[Oid, MegalfsError]:
         await asyncio.sleep(GATHER_S)
         group, self._waiting, self._group = self._waiting, {}, None
+        reasons, self._reasons = self._reasons, {}
         try:
-            return await asyncio.to_thread(self._objects.take_all, group)
+            return await asyncio.to_thread(self._objects.take_all, group, reasons)
         finally:
             for oid in group:
                 del self._taking[oid]
+
+
+def named_by_oid(reasons: Mapping[Oid, Reasons]) -> Why:
+    """As `given`, for files that should hold these objects. A file with other bytes gets no reader."""
+
+    def why(access: BlobAccess, files: Sequence[tuple[str, Oid]]) -> list[Reasons]:
+        groups: dict[Reasons, list[tuple[str, Oid]]] = {}
+        for path, oid in files:
+            groups.setdefault(reasons.get(oid, CLUSTER), []).append((path, oid))
+        chosen = {
+            file: each
+            for wanted, group in groups.items()
+            for file, each in zip(group, given(wanted)(access, group), strict=True)
+        }
+        return [chosen[file] for file in files]
+
+    return why
 
 
 def object_path(storage: Path, oid: Oid) -> Path:

@@ -30,7 +30,7 @@ from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.git.lfs.client.origins import ask_server
 from megalfs.git.lfs.copies import used_by_copies
 from megalfs.git.lfs.objects import object_path, storage_of
-from megalfs.git.lfs.shared_objects import expect_from
+from megalfs.git.lfs.shared_objects import reasons_in
 
 if TYPE_CHECKING:
     from megalfs.engine.chunk.manifest import Manifest
@@ -147,8 +147,7 @@ class Prune:
             if known := store.manifests(oid):
                 with suppress(NotFoundError):  # a tiny object's manifest is lost with its recorded file
                     return store.load_manifest(known[0], oid)
-            expect_from(self._request.storage, store, [oid])
-            self._objects.take_in(path, oid)
+            self._objects.take_in(path, oid, reasons_in(self._request.storage, store, [oid])[oid])
             return store.load_manifest(store.manifests(oid)[0], oid)
         return None
 

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -26,7 +27,9 @@ from megalfs.engine.net.peer.stream import FRAME_BYTES_MAX
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.refusals import shown
+from megalfs.engine.store.reasons import PUBLIC, Reason, Reasons
 from megalfs.errors import MegalfsError, RemoteProtocolError, TemporaryError, UsageError
+from megalfs.git.repos.bundle_access import of_repo
 from megalfs.git.repos.core.repoid import SCHEMES, RepoId, RepoUrl
 from megalfs.git.repos.pipes import BUSY_S
 from megalfs.git.repos.table import Repos
@@ -176,48 +179,34 @@ class Remotes:
             reported = ()
         return tuple(dict.fromkeys((*reported, *heard)))
 
-    async def expect(self, transfer: Transfer, oids: Sequence[Oid]) -> RepoId | None:
-        """Restricts objects of a private repository to its readers, before a clone pulls or pushes them.
-
-        Returns:
-            The repository, if it is private and the restriction is new.
-        """
-        repo = await asyncio.to_thread(self._private_of, transfer)
+    async def reasons_for(self, transfer: Transfer, oids: Sequence[Oid]) -> Reasons:
+        """The reasons of objects that a clone is about to pull or push."""
+        repo = await asyncio.to_thread(self._repo_of, transfer)
         url = parse_remote(self._repos, transfer.remote_url(is_push=transfer.path is not None))
-        if repo is None and url is not None and url.peer != self._node.key.public:
-            if url not in self._private or transfer.path is not None:  # a push has not asked the remote yet
-                is_known = False
-                with suppress(MegalfsError):
-                    await self._ask(url, oids[0])
-                    is_known = True
+        is_private = repo is not None and bool(await asyncio.to_thread(self._repos.access.readers, repo))
+        if is_private or url is None or url.peer == self._node.key.public:
+            return await asyncio.to_thread(
+                self._settled, url, oids, PUBLIC if repo is None else of_repo(repo)
+            )
+        if url not in self._private or transfer.path is not None:  # a push has not asked the remote yet
+            try:
+                await self._ask(url, oids[0])
+            except MegalfsError:
                 if transfer.path is not None:
-                    await asyncio.to_thread(self._restrict_to_owner, url, oids, is_known=is_known)
-            repo = self._private.get(url)
-        storage = None if transfer.path is None else transfer.storage
-        if repo is None or not await asyncio.to_thread(self._shared.expect, repo, oids, storage):
-            return None
-        return repo
+                    return _until_answer(url)
+        repo = self._private.get(url) or repo
+        return await asyncio.to_thread(self._settled, url, oids, PUBLIC if repo is None else of_repo(repo))
 
-    def _restrict_to_owner(self, url: RepoUrl, oids: Sequence[Oid], *, is_known: bool) -> None:
-        """Restricts pushed objects to us and the owner, until the owner reports the repository's readers. Blocks."""
-        subject = RepoUrl(peer=url.peer, repo=url.repo)
-        access = self._repos.access
-        if not is_known:
-            access.set_readers(subject, {self._node.key.public, url.peer})
-            coming = [oid for oid in oids if not self._node.store.holds(oid)]
-            access.restrict(subject, coming, new=self._node.store.index.unknown(coming))
-        elif access.readers(subject):
-            if (repo := self._private.get(url)) is None:
-                access.set_readers(subject, ())
-            else:
-                access.restrict(repo, [oid for oid in oids if access.is_restricted_to(subject, oid)])
+    def _settled(self, url: RepoUrl | None, oids: Sequence[Oid], reasons: Reasons) -> Reasons:
+        """Gives `reasons` to the objects of an earlier push that did not reach the owner. Returns them. Blocks."""
+        if url is not None:
+            store, before = self._node.store, _until_answer(url)
+            waiting = [each for each in store.index.places_of(oids) if each[1].reasons >= before]
+            store.access.rewrite(waiting, lambda _, place: place.reasons - before | reasons)
+        return reasons
 
-    async def expect_no_more(self, repo: RepoId, oid: Oid) -> None:
-        """Undoes `expect` for an object that did not arrive."""
-        await asyncio.to_thread(self._shared.expect_no_more, repo, oid)
-
-    def _private_of(self, transfer: Transfer) -> RepoId | None:
-        """The id of the clone or its remote, if this node knows either as a private repository. Blocks."""
+    def _repo_of(self, transfer: Transfer) -> RepoId | None:
+        """The id of the clone or its remote, if either is a private repository or one of ours. Blocks."""
         is_push = transfer.path is not None
         url = parse_remote(self._repos, transfer.remote_url(is_push=is_push))
         found = [
@@ -230,9 +219,9 @@ class Remotes:
                 found.append(self._repos.served(url.repo))
         elif url is not None:
             found.append(self._repos.copy_named(url.peer, url.repo))
-        return next(
-            (each.id for each in found if each is not None and self._repos.access.readers(each.id)), None
-        )
+        known = [each for each in found if each is not None]
+        private = (each.id for each in known if self._repos.access.readers(each.id))
+        return next(chain(private, (each.id for each in known if not each.is_external)), None)
 
     async def push(self, text: str, oid: Oid, size: int, path: Path) -> bool:
         """Sends an object to the remote's node; False if it is not a p2p:// remote.
@@ -336,8 +325,21 @@ class Remotes:
             await remote.close()
 
 
-async def ask_holders(store: Store, text: str, oids: Iterable[Oid]) -> tuple[HostPort, ...]:
-    """Swarm addresses where objects of a remote's repository are, for a command that runs no node.
+def _until_answer(url: RepoUrl) -> Reasons:
+    """The reasons of a pushed object while the owner has not reported the repository's readers."""
+    return frozenset({Reason("copy", keys=(str(url.peer),))})
+
+
+def known_reasons(store: Store, text: str) -> Reasons:
+    """The reasons of a remote's objects, as far as this root knows without asking it. Blocks."""
+    with closing(Repos(store.root)) as repos:
+        url = parse_remote(repos, text)
+        copy = None if url is None else repos.copy_named(url.peer, url.repo)
+        return of_repo(copy.id) if copy is not None and repos.access.readers(copy.id) else PUBLIC
+
+
+async def ask_holders(store: Store, text: str, oids: Iterable[Oid]) -> tuple[tuple[HostPort, ...], Reasons]:
+    """The swarm addresses and the reasons of a remote's objects, for a command that runs no node.
 
     Raises:
         MegalfsError: the remote's node cannot be reached, or does not know.
@@ -347,25 +349,24 @@ async def ask_holders(store: Store, text: str, oids: Iterable[Oid]) -> tuple[Hos
     with closing(Repos(store.root)) as repos:
         url = parse_remote(repos, text)
         if url is None:
-            return ()
+            return (), PUBLIC
         open_one = partial(_open_directly, private, repos, url.peer, addresses=url.addresses, via=url.via)
         remote, repo = await open_one(GET, url.repo), None
         try:
             for oid in oids:
                 reported, is_private, root = await _holders(remote, oid)
                 found += reported
-                if is_private and not store.holds(oid):
+                if is_private:
                     if root:
                         repo = _restrict_unsigned(repos, url.peer, root)
                     elif repo is None:
                         repo = await _readers_of(
                             repos, private.public, await open_one(STATE, f"{url.repo}#0")
                         )
-                    repos.access.restrict_pending(repo, [oid])
             await remote.stream.finish()
         finally:
             await remote.close()
-    return tuple(dict.fromkeys(found))
+    return tuple(dict.fromkeys(found)), PUBLIC if repo is None else of_repo(repo)
 
 
 async def _open_directly(

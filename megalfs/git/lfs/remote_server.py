@@ -36,6 +36,8 @@ from megalfs.git.repos.pipes import say_while_busy
 
 if TYPE_CHECKING:
     from megalfs.engine.net.peer.stream import Stream
+    from megalfs.engine.node.access import NodeAccess
+    from megalfs.engine.store.reasons import Reasons
     from megalfs.git.lfs.objects import Intake
     from megalfs.git.lfs.shared_objects import SharedLfs
     from megalfs.git.lfs.transfers.downloads import Downloads
@@ -58,6 +60,7 @@ class LfsLinks:
         intake: Intake,
         shared: SharedLfs,
         *,
+        access: NodeAccess,
         repos: Repos,
         p2p: P2p,
         serving: GitServing,
@@ -66,6 +69,7 @@ class LfsLinks:
         self._downloads = downloads
         self._intake = intake
         self._shared = shared
+        self._access = access
         self._repos = repos
         self._p2p = p2p
         self._serving = serving
@@ -115,17 +119,17 @@ class LfsLinks:
         await stream.accept(partial(for_asker, self._writable, stream.peer, str(repo.id)))
         oid, size, peers = parse_offer(await _next(stream))
         # A client without read access must send the bytes, since it may know only the object's SHA-256.
-        may_read = partial(asyncio.to_thread, self._repos.access.may_read, stream.peer, oid)
+        access, reasons = self._access, self._shared.for_upload(repo.id)
         await asyncio.to_thread(self._shared.note_pushed, oid)
         try:
-            async with self._shared.coming(repo.id, oid) as is_claimed:
-                has_pulled = await may_read() and await say_while_busy(
-                    self._pull(oid, size, peers), lambda: _say_busy(stream)
-                )
-                if not (has_pulled and await may_read()):  # the pull ran with our own rights
-                    await stream.send(encode({"send": True}))
-                    await receive(_StreamBody(stream), oid, self._intake, size=size)
-            await asyncio.to_thread(self._shared.came, repo.id, oid, is_claimed=is_claimed)
+            has_pulled = await asyncio.to_thread(access.may_know, stream.peer, oid) and await say_while_busy(
+                self._pull(oid, size, peers, reasons), lambda: _say_busy(stream)
+            )
+            # The pull ran with our own rights.
+            if not (has_pulled and await asyncio.to_thread(access.may_read, stream.peer, oid)):
+                await stream.send(encode({"send": True}))
+                await receive(_StreamBody(stream), oid, self._intake, reasons, size=size)
+            await asyncio.to_thread(self._shared.came, repo.id, oid)
         except (IntegrityError, SpaceError) as error:
             await stream.send(encode({"error": refusal_of(error)[1]}))
         else:
@@ -133,10 +137,10 @@ class LfsLinks:
             await stream.send(encode({"send": False}))
         await stream.finish()
 
-    async def _pull(self, oid: Oid, size: int, peers: list[HostPort]) -> bool:
+    async def _pull(self, oid: Oid, size: int, peers: list[HostPort], reasons: Reasons) -> bool:
         """Pulls the object from the swarm, which transfers only missing chunks. Returns whether that worked."""
         try:
-            await self._downloads.hold(Transfer.from_peers(oid, size, self._intake.directory, peers))
+            await self._downloads.hold(Transfer.from_peers(oid, size, self._intake.directory, peers), reasons)
         except MegalfsError as error:
             log.info("%s cannot be pulled from %s: %s", oid, ", ".join(map(str, peers)) or "nowhere", error)
             return False

@@ -29,6 +29,7 @@ from aiohttp import web
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.node.http.bodies import Body
+from megalfs.engine.store.reasons import PUBLIC, encode_reasons
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.client.logins import REFUSED
@@ -289,14 +290,14 @@ class LfsService:
         """Tells a command which peers have objects of a p2p:// remote's repository."""
         match await self._body(request):
             case {"remote": str(remote), "oids": list(oids)}:
-                found = []
+                found, reasons = [], PUBLIC
                 for oid in map(Oid.parse, map(str, oids)):
                     found.append(await self._remotes.holders(remote, oid))
                     # The command does the pull itself.
                     transfer = Transfer.from_remote(oid, 0, self.objects.directory, remote)
-                    await self._remotes.expect(transfer, [oid])
+                    reasons = await self._remotes.reasons_for(transfer, [oid])
                 peers = dict.fromkeys(str(peer) for each in found for peer in each)
-                return web.json_response({"peers": list(peers)})
+                return web.json_response({"peers": list(peers), "reasons": encode_reasons(reasons)})
             case _:
                 raise UsageError("not a valid request for holders")
 

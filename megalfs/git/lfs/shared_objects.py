@@ -6,27 +6,29 @@ stays in git-lfs's storage, and enters the node's store when a peer first asks f
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
-from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.files import exists, real_path
 from megalfs.engine.disk.mounts import MountHangError, real_unless_hanging, using
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.store.reasons import PUBLIC, Reason, Reasons
 from megalfs.engine.store.root import REPOS_NAME
 from megalfs.errors import MegalfsError, StoreError
 from megalfs.git.lfs.objects import Objects, object_path, storage_of
 from megalfs.git.lfs.pointers import is_shown, referenced, shown_among
+from megalfs.git.repos.bundle_access import of_repo, with_repo
 from megalfs.git.repos.bundles import index_bundle, scratch_repository
 from megalfs.git.repos.shared import check_present
 from megalfs.git.repos.table import Repos
 
 if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.index import Place
     from megalfs.git.repos.core.repo_state import RepoState
     from megalfs.git.repos.core.repoid import RepoId
     from megalfs.git.repos.table import Repo
@@ -53,17 +55,8 @@ class SharedLfs:
             IntegrityError: the file in the storage does not match its oid.
             MountHangError: the repository's disk hangs. Our own request waits instead.
         """
-        if self._store.holds(oid) and self._repos.access.may_read(None, oid):
+        if self._store.holds(oid) and self._store.access.is_public(oid):
             return True
-        path = self._look(name, oid, is_for_us=is_for_us)
-        if path is not None:
-            with self._lock:
-                if not self._store.holds(oid):
-                    self._objects.take_in(path, oid)
-        return self._store.holds(oid)
-
-    def _look(self, name: str, oid: Oid, *, is_for_us: bool) -> Path | None:
-        """Records the readers of an object, and returns its path if it may be imported."""
         try:
             repo = self._repos.served(name)
             if not is_for_us:
@@ -71,79 +64,40 @@ class SharedLfs:
         except MountHangError:
             raise
         except MegalfsError:
-            return None
+            return self._store.holds(oid)
+        self._import(repo, oid, is_for_us=is_for_us)
+        return self._store.holds(oid)
+
+    def _import(self, repo: Repo, oid: Oid, *, is_for_us: bool) -> None:
+        """Only an object in the repository's storage, or one that it has hidden, gets the repository's readers."""
         storage = storage_of(Path(repo.path))
-        path = object_path(storage, oid)
+        path, reasons = (
+            object_path(storage, oid),
+            {each for place in self._store.index.places(oid) for each in place.reasons},
+        )
         is_there = path.is_file() and not path.is_symlink()
-        if not (is_there or self._repos.access.is_restricted_to(storage, oid)):
-            return None
-        if is_shown(Path(repo.path), oid):
-            if not self._repos.access.is_restricted_to(repo.id, oid):
-                self._repos.put_large_file(repo.id, oid)  # for `take_back_unsigned`
-            self.expect(repo.id, [oid], storage)
-            self._repos.access.add_readers_of(repo.id, oid)
-        elif is_for_us:
-            self.hide(repo, [oid])
-        else:
-            return None
-        return path if is_there else None
-
-    @asynccontextmanager
-    async def coming(self, repo: RepoId | None, oid: Oid) -> AsyncIterator[bool]:
-        """Wraps an object's transfer. An object of a private repository is restricted from its first byte.
-
-        Yields whether this transfer has claimed the object.
-        """
-        if repo is None:
-            yield False
+        is_given = any(each[:2] == ("repo", str(repo.id)) for each in reasons) and self._store.holds(oid)
+        if is_given or not (is_there or reasons >= _hidden(storage)):
             return
-        is_new = bool(await asyncio.to_thread(self.expect, repo, [oid]))
-        has_come = False
-        try:
-            yield is_new
-            has_come = await asyncio.to_thread(self._store.holds, oid)
-        finally:
-            if is_new and not has_come:
-                await asyncio.to_thread(self.expect_no_more, repo, oid)
+        if is_named := is_shown(Path(repo.path), oid):
+            self._repos.put_large_file(repo.id, oid)  # for `take_back_unsigned`
+        if is_there and (is_named or (is_for_us and not self._store.holds(oid))):
+            with self._lock:
+                if not self._objects.is_kept(oid):
+                    self._objects.take_in(path, oid, of_repo(repo.id) if is_named else _hidden(storage))
+        if is_named:
+            self._grant(repo.id, [oid])
 
-    def expect(self, repo: RepoId, oids: Iterable[Oid], storage: Path | None = None) -> list[Oid]:
-        """Applies `AccessRules.restrict_pending` before objects arrive for a repository. Blocks.
+    def _grant(self, repo: RepoId, oids: Iterable[Oid]) -> None:
+        """Gives our own files of some objects to a repository."""
+        places = [
+            (oid, place) for oid, place in self._store.index.places_of(oids) if place.path.name == str(oid)
+        ]
+        self._store.access.rewrite(places, lambda _, place: with_repo(place.reasons, repo))
 
-        Objects that are already here came from elsewhere. A reference from one more repository does not change their
-        access.
-
-        Args:
-            storage: the git-lfs storage that they come from. Its files overrule the claims of other repositories.
-        """
-        access = self._repos.access
-        if not access.readers(repo):
-            return []
-        coming = [oid for oid in oids if not self._store.holds(oid)]
-        local = [oid for oid in coming if storage and object_path(storage, oid).is_file()]
-        if new := self._store.index.unknown(local):
-            access.restrict(repo, new, new=new)
-        return [*new, *access.restrict_pending(repo, coming)]
-
-    def expect_no_more(self, repo: RepoId, oid: Oid) -> None:
-        """Undoes `expect` for an object that did not arrive. Blocks."""
-        self._repos.access.release_pending(repo, oid, is_here=self._store.holds(oid))
-
-    def restrict_history(self, repo: Repo, commits: Sequence[str]) -> None:
-        """Restricts the objects that git-lfs stored here before our repository became private. Blocks."""
-        if commits:
-            named = referenced(Path(repo.path), commits)
-            own = self._objects.directory
-            self._repos.access.restrict_pending(
-                repo.id, [oid for oid in named if self._store.holds(oid, at=own / str(oid))]
-            )
-
-    def hide(self, repo: Repo, oids: Iterable[Oid]) -> None:
-        """Restricts objects of a repository to our own key while no branch or tag references them. Blocks."""
-        storage = storage_of(Path(repo.path))
-        for oid in oids:
-            self._repos.access.set_readers(storage, {self._store.root.identity.public_key()})
-            self._repos.access.restrict(storage, [oid], new=self._store.index.unknown([oid]))
-            self._repos.access.release_pending(repo.id, oid, is_here=True)
+    def for_upload(self, repo: RepoId | None) -> Reasons:
+        """The reasons of an object that a client sends to a repository, or to a name that is none."""
+        return PUBLIC if repo is None else of_repo(repo)
 
     def take_back(self, repo: Repo, before: RepoState, now: Iterable[str]) -> None:
         """Hides objects that only withdrawn commits reference, unless they are here for another reason. Blocks."""
@@ -171,29 +125,36 @@ class SharedLfs:
 
         The others are hidden until a ref names them again.
         """
-        access, git_dir = self._repos.access, Path(repo.path)
-        hidden = set(access.blobs_of(storage_of(git_dir)))
-        listed = access.blobs_of(repo.id)
-        if hidden and (returned := shown_among(git_dir, hidden.difference(listed))):
-            access.restrict(repo.id, returned)
-        if listed and not access.readers(repo.id):
-            places = ((blob.oid, place) for blob in self._store.blobs(listed) for place in blob.places)
-            stored = {oid for oid, place in places if place.path.name == str(oid)}  # no bundles
+        index, git_dir = self._store.index, Path(repo.path)
+        hidden = {oid for oid, _ in index.places_with(_hidden(storage_of(git_dir)).__contains__)}
+        places = index.places_with(lambda each: each[:2] == ("repo", str(repo.id)))
+        if hidden and (returned := shown_among(git_dir, hidden)):
+            self._grant(repo.id, returned)
+        stored = {oid for oid, place in places if place.path.name == str(oid)}  # no bundles
+        if stored and not self._repos.access.readers(repo.id):
             self._withdraw(repo, stored - shown_among(git_dir, stored))
 
     def _withdraw(self, repo: Repo, oids: Iterable[Oid]) -> None:
-        """Hides objects, except from the readers of other repositories that reference them."""
-        access = self._repos.access
+        """Takes objects from a repository. Other repositories that reference a public one keep it."""
+        tree, hidden = real_path(repo.path.removesuffix("/.git")), _hidden(storage_of(Path(repo.path)))
         for oid in oids:
-            if self._is_published(repo, oid):
-                continue
             users = [each.id for each in self._repos.all() if each.path and _surely_shows(each, oid)]
-            is_public = access.may_read(None, oid)
-            if repo.id in users or (is_public and any(access.may_read(None, each) for each in users)):
+            if repo.id in users:
                 continue
-            self.hide(repo, [oid])
-            for each in users if is_public else ():
-                access.restrict(each, [oid])
+            heirs = (
+                [each for user in users for each in of_repo(user)]
+                if self._store.access.is_public(oid)
+                else []
+            )
+
+            def change(_: Oid, place: Place, heirs: Sequence[Reason] = heirs) -> Reasons:
+                left = frozenset(each for each in place.reasons if each[:2] != ("repo", str(repo.id)))
+                path = real_unless_hanging(place.path, besides=tree)
+                if path.parent == self._objects.directory or path.is_relative_to(tree):
+                    return left - PUBLIC | hidden | frozenset(heirs)
+                return left or hidden
+
+            self._store.access.rewrite(self._store.index.places_of([oid]), change)
 
     def _referenced_in_bundles(self, repo: Repo, state: RepoState, revisions: list[str]) -> frozenset[Oid]:
         """As `referenced`, for commits that git has pruned. Reads them from the bundles of `state`."""
@@ -210,27 +171,16 @@ class SharedLfs:
             )
             return frozenset()
 
-    def _is_published(self, repo: Repo, oid: Oid) -> bool:
-        """Whether an object also has a file outside of the repository and our LFS directory."""
-        blob, tree = self._store.find(oid), real_path(repo.path.removesuffix("/.git"))
-        places = [real_unless_hanging(each.path, besides=tree) for each in blob.places] if blob else []
-        return any(
-            each.parent != self._objects.directory and not each.is_relative_to(tree) for each in places
-        )
-
     def note_pushed(self, oid: Oid) -> None:
         """As `Objects.note_pushed`."""
         self._objects.note_pushed(oid)
 
-    def came(self, repo: RepoId, oid: Oid, *, is_claimed: bool = False) -> None:
-        """Applies `AccessRules.add_readers_of`, and puts the object into a non-bare repository's LFS storage.
+    def came(self, repo: RepoId, oid: Oid) -> None:
+        """Gives an object to a repository, after a client has sent it or has shown that it may read it.
 
-        Args:
-            is_claimed: the result of `coming`. The pusher's outdated access list may have replaced that claim.
+        A non-bare repository also gets it in its LFS storage.
         """
-        if is_claimed and not self._repos.access.is_restricted_to(repo, oid):
-            self._repos.access.restrict(repo, [oid], new=[oid])
-        self._repos.access.add_readers_of(repo, oid)
+        self._grant(repo, [oid])
         row = self._repos.find(repo)
         if row is not None and Path(row.path).name == ".git":
             with suppress(MegalfsError, OSError):  # the node still has the object
@@ -255,16 +205,28 @@ def _surely_shows(repo: Repo, oid: Oid) -> bool:
     return False
 
 
-def expect_from(storage: Path, store: Store, oids: Iterable[Oid]) -> None:
-    """Records the readers of objects before we import them from a git-lfs storage for our own use. Blocks.
+def _hidden(storage: Path) -> Reasons:
+    """The reasons of an object that no branch or tag of its repository references."""
+    return frozenset({Reason("hidden", str(storage))})
 
-    Does nothing unless the storage belongs to one of our repositories.
+
+def reasons_in(
+    storage: Path, store: Store, oids: Iterable[Oid], otherwise: Reasons = PUBLIC
+) -> dict[Oid, Reasons]:
+    """The reasons of objects that we import from a git-lfs storage for our own use. Blocks.
+
+    Args:
+        otherwise: the reasons unless the storage belongs to one of our repositories.
     """
-    if exists(store.root.host / REPOS_NAME):
-        with closing(Repos(store.root)) as repos:
-            if (repo := repos.at(storage.parent.resolve())) is not None:
-                new = {oid for oid in oids if not store.holds(oid)}
-                shown = {oid for oid in new if is_shown(Path(repo.path), oid)}
-                shared = SharedLfs(store, repos, Objects(store))
-                shared.expect(repo.id, shown, storage)
-                shared.hide(repo, new - shown)
+    if (repo := repo_with(storage, store)) is None:
+        return dict.fromkeys(oids, otherwise)
+    own, hidden = of_repo(repo.id), _hidden(storage_of(Path(repo.path)))
+    return {oid: own if is_shown(Path(repo.path), oid) else hidden for oid in oids}
+
+
+def repo_with(storage: Path, store: Store) -> Repo | None:
+    """Our repository that has a git-lfs storage. Blocks."""
+    if not exists(store.root.host / REPOS_NAME):
+        return None
+    with closing(Repos(store.root)) as repos:
+        return repos.at(storage.parent.resolve())

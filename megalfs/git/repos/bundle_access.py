@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.files import real_path
 from megalfs.engine.publish.unpublishing import forget_files
+from megalfs.engine.store.blob_access import ranked
+from megalfs.engine.store.reasons import EVERYONE, PUBLIC, File, Reason, Reasons, audience
 from megalfs.git.repos.bundles_again import applied_bundles, has_header
 
 if TYPE_CHECKING:
@@ -27,32 +29,61 @@ def named_bundles(repos: Repos, repo: Repo) -> set[Oid]:
     return _history(repos, repo.id) | repos.notes(repo).bundles()
 
 
-def may_use(repos: Repos, repo: RepoId, oid: Oid) -> bool:
-    """Whether a repository may apply a blob, and send it to its readers."""
-    access = repos.access
+def of_repo(repo: RepoId) -> Reasons:
+    """The reasons of a repository's bundle or large file."""
+    return frozenset({Reason("repo", str(repo))})
+
+
+def may_use(store: Store, repos: Repos, repo: RepoId, oid: Oid) -> bool:
+    """Whether a repository may apply a blob, and send it to its readers. A removed repository leaves its files."""
+    access = store.access
+    files = access.files([oid]).get(oid) or [File("", each) for each in access.last_reasons([oid]).values()]
     return (
-        access.may_read(None, oid)
-        or access.is_restricted_to(repo, oid)
+        not files
+        or audience(files, access.lists()) is EVERYONE
+        or any(file.reasons >= of_repo(repo) for file in files)
         or has_header(repos.mirror(repo), oid)
     )
 
 
 def adopt_bundle(store: Store, repos: Repos, repo: RepoId, oid: Oid) -> None:
     """Serves a bundle to a repository's readers, after a holder of that repository has supplied its bytes."""
-    if repos.access.readers(repo) and store.find(oid) is None:
-        repos.access.restrict(repo, [oid], new=[oid])
-    else:
-        repos.access.add_readers_of(repo, oid)
-    store.adopt_bare(repos.bundle_path(str(oid)), oid)
+    path = repos.bundle_path(str(oid))
+    known = store.index.place_of(oid, path)
+    store.adopt_bare(path, oid, with_repo(known.reasons if known else frozenset(), repo))
+
+
+def share_bundles(store: Store, repos: Repos, repo: RepoId, oids: Iterable[Oid]) -> None:
+    """Serves stored bundles to the readers of a repository whose history they are. A fork may have brought them."""
+    directories = {repos.bundles, real_path(repos.bundles)}
+    places = [(oid, place) for oid, place in store.index.places_of(oids) if place.path.parent in directories]
+    store.access.rewrite(places, lambda _, place: with_repo(place.reasons, repo))
+
+
+def with_repo(reasons: Reasons, repo: RepoId) -> Reasons:
+    """Gives a file in our own directories to a repository. That replaces the list of its sender, which may be old."""
+    kept = frozenset(each for each in reasons if each.kind in {"repo", "public", "hub"})
+    return kept if any(each.name == str(repo) for each in kept) else kept | of_repo(repo)
+
+
+def close_large_files(store: Store, repo: RepoId, oids: Iterable[Oid]) -> None:
+    """Makes the stored objects of a repository that has become private so too, wherever else they lie."""
+    public = [oid for oid, keys in store.access.audiences(oids).items() if keys is EVERYONE]
+    files, [reason] = store.access.files(public), of_repo(repo)
+    places = [(oid, place) for oid, place in store.index.places_of(files) if place.path.name == str(oid)]
+    store.access.rewrite(
+        places, lambda oid, place: place.reasons - PUBLIC - {reason} | {ranked(reason, files[oid])}
+    )
 
 
 def restrict_bundles(store: Store, repos: Repos, repo: Repo) -> None:
-    """Restricts the bundles that a private repository got while it was public, unless a public one has them too."""
+    """Gives a private repository the bundles that an older release recorded as public, unless a public one has them."""
     if repos.access.readers(repo.id):
-        applied = applied_bundles(repos.mirror(repo.id))
-        public = repos.access.readable(None, list(named_bundles(repos, repo) | applied))
-        if files := _sole_files(store, repos, repo.id, public, among_public=True):
-            repos.access.restrict(repo.id, files.values())
+        named = named_bundles(repos, repo) | applied_bundles(repos.mirror(repo.id))
+        places = [(oid, place) for oid, place in store.index.places_of(named) if place.reasons >= PUBLIC]
+        files = _sole_files(store, repos, repo.id, {oid for oid, _ in places}, among_public=True)
+        own = (each for each in places if each[1].path in files)
+        store.access.rewrite(own, lambda _, place: with_repo(place.reasons - PUBLIC, repo.id))
 
 
 def delete_bundles(store: Store, repos: Repos, repo: RepoId, oids: Iterable[Oid]) -> None:
@@ -71,10 +102,17 @@ def delete_past_bundles(store: Store, repos: Repos, repo: RepoId) -> None:
 def withdraw_bundles(store: Store, repos: Repos, repo: Repo) -> None:
     """Stops serving the bundles of a removed repository. Deletes only those that we can make again."""
     files = _sole_files(store, repos, repo.id, named_bundles(repos, repo) | _past(repos, repo.id))
+    for blob in store.blobs(files.values()):
+        store.access.remember(blob.oid, blob.places)
     forget_files(store, files)
     ours = set() if repo.is_external else _history(repos, repo.id)
     for path in (path for path, oid in files.items() if oid in ours):
         path.unlink(missing_ok=True)
+
+
+def is_made_for(repo: RepoId, path: Path) -> bool:
+    """We name the bundles that we make after their repository, and all others after their oid."""
+    return path.name.startswith(f"{repo.digest.hex()}-")
 
 
 def _history(repos: Repos, repo: RepoId) -> set[Oid]:
@@ -94,8 +132,7 @@ def _sole_files(
     directories = {repos.bundles, real_path(repos.bundles)}
     places = ((place.path, blob.oid) for blob in store.blobs(list(oids)) for place in blob.places)
     files = {path: oid for path, oid in places if path.parent in directories}
-    # We name the bundles that we make after their repository, and all others after their oid.
-    made = {path: oid for path, oid in files.items() if path.name.startswith(f"{repo.digest.hex()}-")}
+    made = {path: oid for path, oid in files.items() if is_made_for(repo, path)}
     unused = {oid for path, oid in files.items() if path.stem == str(oid)}
     history = _applied(repos, repo, unused)
     for other, _ in repos.discussed() if unused else ():

@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.engine.formats.hostport import HostPort
-from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.publish.ingest import take_up
 from megalfs.engine.pull.blob.blob import Pull
 from megalfs.engine.pull.request import PullRequest
+from megalfs.engine.store.blob_access import given
 from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, TemporaryError
-from megalfs.git.repos.bundle_access import adopt_bundle, may_use
+from megalfs.git.repos.bundle_access import adopt_bundle, may_use, of_repo
 from megalfs.git.repos.core.repo_state import BundleRef
 from megalfs.git.repos.core.repoid import RepoId
 from megalfs.git.repos.core.sync import holders
@@ -71,7 +71,7 @@ class BundleSources:
 
     def is_held(self, repo: RepoId, bundle: BundleRef) -> bool:
         """Whether this node has the whole bundle, and the repository may use it."""
-        return self._node.store.holds(bundle.oid) and may_use(self._repos, repo, bundle.oid)
+        return self._node.store.holds(bundle.oid) and may_use(self._node.store, self._repos, repo, bundle.oid)
 
     def place_of(self, bundle: BundleRef) -> Path:
         """The bundle's file; raises TemporaryError if it is not here."""
@@ -89,11 +89,7 @@ class BundleSources:
             MegalfsError: the error from the last source that was tried.
         """
         log.info("requesting the bundle %s of %s", bundle.oid, repo)
-        try:
-            await self._fetch(repo, bundle)
-        except MegalfsError:
-            await asyncio.to_thread(self._release, repo, bundle.oid)
-            raise
+        await self._fetch(repo, bundle)
         log.info("received the bundle %s of %s: %d bytes", bundle.oid, repo, bundle.size)
 
     async def _fetch(self, repo: RepoId, bundle: BundleRef) -> None:
@@ -107,16 +103,19 @@ class BundleSources:
             sources=Sources(peers=self.addresses(peers), trackers=self._node.settings.trackers),
             may_replace=lambda: True,
             wait_peers_s=SWARM_WAIT_S,
+            reasons=of_repo(repo),
         )
         failure: MegalfsError = TemporaryError(f"no known peer has {path.name}")
-        is_usable = await asyncio.to_thread(self._claim, repo, bundle.oid)
+        is_usable = await asyncio.to_thread(may_use, self._node.store, self._repos, repo, bundle.oid)
         is_left_over = is_usable and path.exists()  # `repo remove` keeps the files of a copy
-        if is_left_over and await asyncio.to_thread(take_up, self._node.store, path, bundle.oid):
+        if is_left_over and await asyncio.to_thread(
+            take_up, self._node.store, path, bundle.oid, why=given(of_repo(repo))
+        ):
             return
         if is_usable and request.sources:
             try:
                 await Pull(self._node, request).run()
-                if await asyncio.to_thread(may_use, self._repos, repo, bundle.oid):
+                if await asyncio.to_thread(may_use, self._node.store, self._repos, repo, bundle.oid):
                     return
             except MegalfsError as error:
                 failure = error
@@ -132,13 +131,3 @@ class BundleSources:
                 await asyncio.to_thread(adopt_bundle, self._node.store, self._repos, repo, bundle.oid)
                 return
         raise failure
-
-    def _claim(self, repo: RepoId, oid: Oid) -> bool:
-        """Restricts a private repository's new bundle. Returns whether the repository may use the blob. Blocks."""
-        self._repos.access.restrict_pending(repo, self._node.store.index.unknown([oid]))
-        return may_use(self._repos, repo, oid)
-
-    def _release(self, repo: RepoId, oid: Oid) -> None:
-        """Undoes `_claim` for a bundle that did not arrive. Blocks."""
-        if self._node.store.find(oid) is None and not self._repos.bundle_path(str(oid)).exists():
-            self._repos.access.release_pending(repo, oid, is_here=False)

@@ -16,12 +16,20 @@ from megalfs.config import PERSONA_FILE
 from megalfs.engine.disk.files import has_bytes
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.publish.ingest import publish
+from megalfs.engine.store.blob_access import exactly
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, StoreError, UsageError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import Objects
 from megalfs.git.lfs.pointers import referenced
 from megalfs.git.lfs.shared_objects import SharedLfs
-from megalfs.git.repos.bundle_access import delete_past_bundles
+from megalfs.git.repos.bundle_access import (
+    close_large_files,
+    delete_past_bundles,
+    is_made_for,
+    of_repo,
+    with_repo,
+)
 from megalfs.git.repos.bundles import kinds_of, make_bundle
 from megalfs.git.repos.core.refs import fit_in_state
 from megalfs.git.repos.core.repo_state import BundleRef, RepoState, SignedState
@@ -111,15 +119,18 @@ def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
     shared, tips = SharedLfs(store, repos, Objects(store)), sorted(set(found.refs.values()))
     if last is not None:
         shared.take_back(repo, last, tips)
-    if readers:
-        repos.access.restrict(repo.id, [bundle.oid for bundle in bundles])
-        if last is None or not last.readers:  # later large files are restricted before they arrive
-            shared.restrict_history(repo, tips)
-    else:
-        if last is not None and last.readers:
-            shared.follow_history(repo)
-        for bundle in bundles:  # a private fork may have the same bytes
-            repos.access.add_readers_of(repo.id, bundle.oid)
+    made = [
+        each
+        for each in store.index.places_of(bundle.oid for bundle in bundles)
+        if is_made_for(repo.id, each[1].path)
+    ]
+    store.access.rewrite(
+        made, lambda _, place: with_repo(place.reasons - PUBLIC, repo.id)
+    )  # those of older releases
+    if readers and tips and (last is None or not last.readers):
+        close_large_files(store, repo.id, referenced(git_dir, tips))
+    elif not readers and last is not None and last.readers:
+        shared.follow_history(repo)
     state = RepoState(
         name=repo.name,
         description=repo.description,
@@ -222,7 +233,7 @@ def _bundle(
         keep_mark(repos, repo)  # it may have been replaced meanwhile
         if after == found:
             if has_new:
-                blob = publish(store, path, is_signed=True)
+                blob = publish(store, path, is_signed=True, why=exactly(of_repo(repo.id)))
                 log.info("made the bundle %s of %s: %d bytes", blob.oid, repo.id, blob.size)
                 bundles = (*bundles, BundleRef(blob.oid, blob.size))
             return found, bundles

@@ -30,7 +30,12 @@ from megalfs.errors import (
     SpaceError,
     TemporaryError,
 )
-from megalfs.git.repos.bundle_access import delete_past_bundles, restrict_bundles
+from megalfs.git.repos.bundle_access import (
+    close_large_files,
+    delete_past_bundles,
+    restrict_bundles,
+    share_bundles,
+)
 from megalfs.git.repos.bundle_sources import BundleSources
 from megalfs.git.repos.bundles import apply_bundles, make_mirror, torn_files
 from megalfs.git.repos.bundles_again import applied_bundles
@@ -424,7 +429,7 @@ class RepoSync:
 
     def _restrict_copy(self, row: Repo) -> None:
         """Restricts the blobs of a private repository that may have been public so far. Blocks."""
-        self._repos.access.restrict_pending(row.id, self._repos.large_files(row.id))
+        close_large_files(self._node.store, row.id, self._repos.large_files(row.id))
         restrict_bundles(self._node.store, self._repos, row)
 
     def _copy(self, row: Repo) -> dict[str, str] | None:
@@ -447,6 +452,8 @@ class RepoSync:
         paths = [self.sources.place_of(bundle) for bundle in state.bundles]
         await asyncio.to_thread(make_mirror, mirror, object_format(state.root))
         await asyncio.to_thread(apply_bundles, mirror, paths, state, is_asked=is_asked)
+        oids = [bundle.oid for bundle in state.bundles]
+        await asyncio.to_thread(share_bundles, self._node.store, self._repos, row.id, oids)
         await asyncio.to_thread(self._repos.set_copy, row.id, mirror, state.refs)
         await asyncio.to_thread(forget_partials, self._repos.bundles, row.id)
         log.info("%s is at state %d of %s", row.name, state.seq, row.creator)

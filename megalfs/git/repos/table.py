@@ -92,6 +92,10 @@ class Repos:
         Args:
             is_ours: whether a key belongs to our cluster, which may read everything.
         """
+        if not root.is_current:  # the upgrade reads the access rules in their older form
+            from megalfs.engine.store.blobs import Store
+
+            Store(root).close()
         self.directory = root.host / "repos"
         self.directory.mkdir(mode=0o700, exist_ok=True)
         self._db = RepoDb(root.host / REPOS_NAME)
@@ -142,7 +146,7 @@ class Repos:
         known = self.find(signed.state.repo)
         state = signed.state
         if known is None or known.is_external:
-            # The creator can add itself at any time, so `AccessRules.inherit` must count it.
+            # The creator can add itself at any time, so the list of a sender must have it too.
             self.access.set_readers(state.repo, state.readers and (state.creator, *state.readers))
         self._put(
             Repo(
@@ -299,6 +303,8 @@ class Repos:
         Its states are kept, so that older states are still refused. Its readers are kept too.
         """
         with self._db.writing() as db:
+            public = "SELECT id FROM repos WHERE id = ? AND id NOT IN (SELECT subject FROM readers)"
+            db.execute(f"INSERT OR IGNORE INTO opened {public}", (str(repo),))
             db.execute("DELETE FROM repos WHERE id = ?", (str(repo),))
             db.execute("INSERT OR IGNORE INTO gone VALUES (?)", (str(repo),))
 

@@ -34,7 +34,7 @@ from megalfs.errors import (
     TemporaryError,
     UsageError,
 )
-from megalfs.git.repos.bundle_access import may_use, named_bundles
+from megalfs.git.repos.bundle_access import adopt_bundle, may_use, named_bundles
 from megalfs.git.repos.bundles_again import remake_bundle
 from megalfs.git.repos.core.bundle_protocol import (
     CHUNK_BYTES,
@@ -290,7 +290,7 @@ class BundleTransfer:
         path = self._repos.bundle_path(str(oid))
         remake_bundle(self._repos.mirror(repo), *found[0], path)
         log.info("rebuilt the bundle %s of %s", oid, repo)
-        self._store.adopt_bare(path, oid)
+        adopt_bundle(self._store, self._repos, repo, oid)
         return self._store.open(oid)
 
     async def _send_bundle(self, stream: Stream, repo: RepoId, offered: set[Oid], frame: bytes) -> None:
@@ -298,7 +298,7 @@ class BundleTransfer:
         if not (
             isinstance(request, BundleRequest)
             and request.oid in offered
-            and await for_asker(may_use, self._repos, repo, request.oid)
+            and await for_asker(may_use, self._store, self._repos, repo, request.oid)
         ):
             raise RemoteProtocolError("the request is not for a bundle of this repository")
         with await for_asker(self._open, repo, request.oid) as blob:

@@ -3,7 +3,7 @@
 A large file is named after its SHA-256 there, so a scan reads only names. The file is hashed when it is first wanted,
 and served in place. It stays the user's: megalfs never removes it, moves it or changes its mode.
 
-Machines of the same cluster get all found files. Other nodes get only those passed to `share`: the files of a public
+Machines of the same cluster get all found files. Other nodes get only the files of a public
 model that the user has loaded through a node or named in a command.
 """
 
@@ -18,7 +18,7 @@ import shlex
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import chain, filterfalse, islice
 from pathlib import Path
@@ -26,14 +26,17 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from megalfs.engine.disk.files import exists, is_folder, real_path
+from megalfs.engine.disk.files import is_folder, map_os_errors, real_path
 from megalfs.engine.disk.foreign import REPO_FOLDER, is_in_cache
+from megalfs.engine.disk.key_log import key_log
 from megalfs.engine.disk.mounts import hangs, is_gone, thread_time, wait_for, waiting, watched
 from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, stamp_of
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.publish.ingest import take_up
-from megalfs.engine.store.path_marks import is_found, note_found, pulled_at
-from megalfs.engine.store.root import REPOS_NAME
+from megalfs.engine.store.blob_access import given
+from megalfs.engine.store.index import PLACES_AT_ONCE
+from megalfs.engine.store.path_marks import HUB_ANSWERS, found_reasons, is_found, note_found, pulled_at
+from megalfs.engine.store.reasons import HUB, Reasons
 from megalfs.engine.writing.link_file import can_link
 from megalfs.errors import MegalfsError
 from megalfs.hub.cache.cache import HfCache, small_unlinked_in
@@ -54,6 +57,7 @@ from megalfs.hub.cache.search import (
 from megalfs.hub.core.values import CachedCommit, HfFile, HfRepo, best_of, merged
 
 if TYPE_CHECKING:
+    from megalfs.engine.store.blob_access import BlobAccess, Why
     from megalfs.engine.store.blobs import Store
 
 log = logging.getLogger(__name__)
@@ -64,7 +68,6 @@ REREAD_S_MIN = 10.0  # the pause after a failed read, or RESCAN_REST times its d
 KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
 LISTS_NAME = "hub-lists"  # in the root; see `note_list`
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
-_restricting = threading.RLock()  # SQLite has no queue: threads that write at once would sleep and try again
 
 
 class _Scan(NamedTuple):
@@ -104,9 +107,6 @@ class FoundModels:
         self._hashing: dict[Oid, threading.Lock] = {}
         # Each holds until the stamp changes, or the time comes.
         self._rejected: dict[tuple[Oid, Path], tuple[Stamp, float]] = {}
-        self._shared: set[Oid] = set()
-        self._unopened: set[Oid] = set()  # shared, but the table of readers may still restrict them
-        self._public: set[Oid] = set()  # all files passed to `share`, also those that have yet to arrive
         self._unlinked: dict[Path, tuple[list[int], dict[str, list[Path]]]] = {}  # see `_small_unlinked`
 
     def models(self) -> list[Model]:
@@ -122,7 +122,6 @@ class FoundModels:
         with self._lock:
             began = thread_time()
             self._located, files, unhashed, ids, times = watched(partial(self._list_all, dict(self._located)))
-            self._shared |= self._read_shared()
             # A removed file keeps its key, and so stays private until the announcer has dropped it.
             unseen = self._files.keys() - files.keys()
             hanging = {oid: [each for each in self._files[oid] if hangs(each.path)] for oid in unseen}
@@ -325,10 +324,6 @@ class FoundModels:
         """Whether a file from the last scan may hold the blob."""
         return any(self._candidates(oid))
 
-    def may_have(self, oid: Oid) -> bool:
-        """As `has`, for access rules: a file that hangs counts, since it can return at any moment."""
-        return any(hangs(found.path) or self._usable(oid, found) for found in self._files.get(oid, ()))
-
     def among(self, oids: Iterable[Oid]) -> set[Oid]:
         """Those of the blobs that `take_up` would look at. Blocks."""
         self._scan_once()
@@ -390,7 +385,12 @@ class FoundModels:
             if progress is not None:
                 progress(size)
 
-        if take_up_found(self._store, path, oid, progress=count, is_shared=self.is_shared):
+        before = found_reasons(self._store.root, [oid])[oid]
+        if take_up_found(self._store, path, oid, count, given(before)):
+            if (
+                after := found_reasons(self._store.root, [oid])[oid]
+            ) != before:  # the Hub has answered meanwhile
+                self._store.access.follow_hub([oid], after)
             return True
         if unread:
             log.warning("%s cannot be read now, and is not used", path)
@@ -418,71 +418,39 @@ class FoundModels:
             log.warning("%s is damaged, and is not used", path)
         self._rejected[oid, path] = stamp, math.inf
 
-    def restrict(self, oids: Iterable[Oid]) -> None:
-        """Restricts the found files of a gated model together. `take_up` would wait for the disk for each one."""
-        if private := list(filter(self.is_private, oids)):
-            _restrict(self._store, private)
-
-    def is_private(self, oid: Oid) -> bool:
-        """Whether an id from `scan` is for the cluster only. For a hashed file, the table of readers decides."""
-        if oid in self._model_ids:
-            return True
-        return oid in self._files and oid not in self._shared and self._store.find(oid) is None
+    def reasons(self, oids: Iterable[Oid]) -> dict[Oid, Reasons]:
+        """The reasons of those ids that `scan` has returned. They count until a blob is recorded."""
+        found = [oid for oid in oids if oid in self._files or oid in self._model_ids]
+        return found_reasons(self._store.root, found) if found else {}
 
     def is_shared(self, oid: Oid) -> bool:
-        """Whether `share` has made this file public."""
-        return oid in self._shared
-
-    def is_public(self, oid: Oid) -> bool:
-        """Whether this process has seen the file in a public model. It need not be here."""
-        return oid in self._public
+        """Whether the Hub has said that a found file is public."""
+        return found_reasons(self._store.root, [oid])[oid] == HUB
 
     def is_unshared(self, oid: Oid) -> bool:
-        """Whether a file was here before megalfs, and `share` has not made it public. True if its mount hangs."""
-        if oid in self._shared:
+        """Whether a file was here before megalfs, and is not known to be public. True if its mount hangs."""
+        if self.is_shared(oid):
             return False
-        if self.is_private(oid) or any(hangs(place.path) for place in self._store.index.each_place(oid)):
+        places = list(islice(self._store.index.each_place(oid), PLACES_AT_ONCE))
+        if (oid in self._files and not places) or any(hangs(place.path) for place in places):
             return True
         with waiting():
             return any(is_found(self._store.root, path) for path, _ in self._candidates(oid))
 
-    def share(self, oids: Iterable[Oid], open_up: Callable[..., None] = lambda *_: None) -> list[Oid]:
-        """Makes found files public. Returns those that were not public before.
-
-        Args:
-            open_up: lifts the restrictions of those files. If it fails, the next call passes them again.
-        """
+    def note_answer(self, oids: Iterable[Oid], *, is_public: bool) -> bool:
+        """Notes the Hub's word on those blobs that are found, or were noted before. Returns whether it is news."""
         self._scan_once()
-        with self._lock:
-            self._public.update(oids := list(oids))
-            self._unopened.update(oid for oid in oids if oid in self._files and oid not in self._shared)
-            fresh = [oid for oid in oids if oid in self._unopened]
-            self._shared.update(fresh)
-        if not fresh:
-            return []
-        with _restricting:  # a thread may still be writing a restriction that must be lifted
-            pass
-        open_up(*fresh)
-        with self._lock:
-            self._unopened.difference_update(fresh)
-            # Commands append too. A crash may have cut the last line short.
-            with suppress(OSError), open(self._list, "ab", opener=partial(os.open, mode=0o600)) as file:
-                file.write("".join(f"\n{oid}" for oid in fresh).encode())
-        return fresh
+        answers, word = key_log(self._store.root.host, HUB_ANSWERS), "public" if is_public else "gated"
+        words = answers.read()
+        news = [oid for oid in oids if words.get(str(oid), "" if oid in self._files else word) != word]
+        with map_os_errors("cannot store the Hub's answer"):
+            for oid in () if self._store.root.is_read_only else news:
+                answers.put(str(oid), word)
+        return bool(news)
 
     def shared_models(self) -> list[tuple[Model, bool]]:
-        """Each model, and whether `share` has made any of its files public. Needs no scan."""
-        shared = self._read_shared()
-        return [(model, not shared.isdisjoint(model.files)) for model in self.models()]
-
-    @property
-    def _list(self) -> Path:
-        return self._store.root.host / "shared-models"
-
-    def _read_shared(self) -> set[Oid]:
-        with suppress(OSError):
-            return set(map(Oid.parse, filter(_SHA256.match, self._list.read_text("latin-1").split())))
-        return set()
+        """Each model, and whether any of its files is known to be public. Needs no scan."""
+        return [(model, any(map(self.is_shared, model.files))) for model in self.models()]
 
 
 def _read_first(paths: Iterable[Path], git_id: str, bytes_max: int) -> bytes | None:
@@ -495,44 +463,15 @@ def _read_first(paths: Iterable[Path], git_id: str, bytes_max: int) -> bytes | N
     return None
 
 
-def take_up_found(
-    store: Store,
-    path: Path,
-    oid: Oid,
-    *,
-    progress: Callable[[int], None] | None = None,
-    is_shared: bool | Callable[[Oid], bool],
-) -> bool:
-    """As `ingest.take_up`, for a file that the user keeps owning.
+def take_up_found(store: Store, path: Path, oid: Oid, progress: Callable[[int], None], why: Why) -> bool:
+    """As `ingest.take_up`, for a file that the user keeps owning."""
 
-    Args:
-        is_shared: if False, only the cluster gets the file, unless it was public before.
-            A function is called after the hashing.
-    """
-
-    def is_private() -> bool:
-        return not (is_shared(oid) if callable(is_shared) else is_shared)
-
-    def coming(oids: Sequence[Oid]) -> None:
+    def noted(access: BlobAccess, files: Sequence[tuple[str, Oid]]) -> list[Reasons]:
         if not _is_written_here(store, path, oid):
             note_found(store.root, path)
-        if is_private() and store.find(oid) is None:
-            with _restricting:
-                if is_private():
-                    _restrict(store, oids)
+        return why(access, files)
 
-    return take_up(store, path, oid, progress=progress, coming=coming)
-
-
-def _restrict(store: Store, oids: Sequence[Oid]) -> None:
-    """Keeps found files for the cluster, before they are recorded."""
-    from megalfs.engine.store.access import FOUND
-    from megalfs.git.repos.table import Repos  # most pulls need none of its many modules
-
-    with _restricting, closing(Repos(store.root)) as repos:
-        if not all(repos.access.is_restricted_to(FOUND, oid) for oid in oids):
-            own = store.root.identity.load_or_create_key().public
-            repos.access.restrict_found(oids, own, new=store.index.unknown(oids))
+    return take_up(store, path, oid, progress=progress, why=noted)
 
 
 def _is_written_here(store: Store, path: Path, oid: Oid) -> bool:
@@ -541,20 +480,6 @@ def _is_written_here(store: Store, path: Path, oid: Oid) -> bool:
         return True
     known, stamp = store.index.place_at(path), stamp_of(path)
     return known is not None and stamp is not None and known[0] == oid and known[1].stamp.is_untouched(stamp)
-
-
-def give_out(store: Store, oids: Iterable[Oid]) -> None:
-    """Lifts the restriction from found files, since the user publishes them."""
-    if not exists(store.root.host / REPOS_NAME):
-        return
-    from megalfs.engine.store.access import FOUND
-    from megalfs.git.repos.table import Repos
-
-    with closing(Repos(store.root)) as repos:
-        private = repos.access.access_lists(oids)
-        repos.access.set_readers_of_all(
-            [oid for oid in private if repos.access.is_restricted_to(FOUND, oid)], ()
-        )
 
 
 # --- kept links -----------------------------------------------------------------------------------------------------

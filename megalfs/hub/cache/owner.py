@@ -9,10 +9,8 @@ from megalfs.hub.cache.directory import HfDirectory, noted_directories
 from megalfs.hub.cache.search import repo_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from pathlib import Path
 
-    from megalfs.engine.formats.ids import Oid
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.store.foreign import Download, ForeignOwner
 
@@ -23,15 +21,13 @@ class _HubClients:
     links_to = staticmethod(links.links_to)
     mark_unsynced = staticmethod(unsynced.mark_unsynced)
     restore_name = staticmethod(found.restore_name)
+    take_up = staticmethod(found.take_up_found)
 
     def downloads_around(self, store: Store, path: Path) -> list[Download]:
         return [HfDirectory(store, each) for each in noted_directories(path)]
 
     def is_repository(self, name: str) -> bool:
         return repo_of(name) is not None
-
-    def take_up(self, store: Store, path: Path, oid: Oid, progress: Callable[[int], None]) -> bool:
-        return found.take_up_found(store, path, oid, progress=progress, is_shared=True)
 
 
 HUB_CLIENTS: ForeignOwner = _HubClients()

@@ -26,6 +26,7 @@ from megalfs.engine.writing.partial import RESERVE_BYTES
 from megalfs.engine.writing.write_group import NewFile, record_group, write_group
 from megalfs.errors import MegalfsError
 from megalfs.hub.proxy.snapshots import show_new
+from megalfs.hub.readers import reasons_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -92,7 +93,14 @@ class DataSetFiles:
                 self._forget(wanted.oid)
         if target is None or fetched is None:
             return None
-        file = NewFile(target, wanted.oid, fetched.content, is_executable=False, may_replace=lambda: False)
+        file = NewFile(
+            target,
+            wanted.oid,
+            fetched.content,
+            reasons_of(wanted.commit),
+            is_executable=False,
+            may_replace=lambda: False,
+        )
         self._queue.put((wanted, file), len(file.content))
         return file.content
 
@@ -105,7 +113,7 @@ class DataSetFiles:
         return self._names.pop(oid).values()
 
     def _prepare(self, wanted: WantedFile) -> Path | None:
-        """Sets a file's readers, and returns its target. None if it may be here already, or has no room. Blocks."""
+        """The target of a file. None if it may be here already, or has no room. Blocks."""
         node, oid = self._node, wanted.oid
         with suppress(MegalfsError, OSError):
             self._found.look_for(wanted.repo, wanted.commit.id, wanted.file)
@@ -115,11 +123,6 @@ class DataSetFiles:
             has_room = shutil.disk_usage(target.parent).free > RESERVE_BYTES + 2 * UNWRITTEN_BYTES_MAX
             if not has_room or os.path.lexists(target):
                 return None
-            if wanted.commit.is_restricted:
-                node.restrict(oid)
-            else:
-                node.give_out([oid])
-                node.open_up(oid)
             note_writing(node.store.root, target)
             return target
         return None
@@ -157,7 +160,7 @@ class DataSetFiles:
             with suppress(MegalfsError):  # a symlink is left to the scan of the cache
                 manifest, stamp = hash_path(copy, None, None)
                 if manifest.oid == file.oid:
-                    copies.append(HashedFile(str(copy), manifest, stamp))
+                    copies.append(HashedFile(str(copy), manifest, stamp, file.reasons))
         written, errors = write_group(store, list(self._with_room(missing)), durable=False)
         record_group(store, copies + written, syncs=self._node.settings.durable)
         if errors:

@@ -32,7 +32,9 @@ from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.pull.blob.blob import joinable_pulls
 from megalfs.engine.pull.blob.reading import Coming, Reading
 from megalfs.engine.pull.request import PullRequest
+from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.path_marks import is_found, note_writing
+from megalfs.engine.store.reasons import HUB
 from megalfs.engine.writing.link_file import link_file
 from megalfs.errors import (
     IntegrityError,
@@ -54,6 +56,7 @@ from megalfs.hub.proxy.snapshots import show_new
 from megalfs.hub.proxy.spoiled import SpoiledFiles
 from megalfs.hub.proxy.stream import HubStream
 from megalfs.hub.proxy.unlisted import OF_THE_DISK
+from megalfs.hub.readers import follow_hub, reasons_of
 from megalfs.hub.wanted import WantedFile
 
 if TYPE_CHECKING:
@@ -157,7 +160,7 @@ class HubFiles:
     def _note_found(self, wanted: WantedFile) -> None:
         self._found.look_for(wanted.repo, wanted.commit.id, wanted.file)
         if not wanted.commit.is_restricted:
-            self._node.give_out([wanted.oid])
+            follow_hub(self._node, [wanted.oid], HUB)
 
     def is_spoiled(self, oid: Oid, *, since: float = -math.inf) -> bool:
         """Whether a client may have received wrong bytes of a file. Its download must then start again."""
@@ -205,6 +208,7 @@ class HubFiles:
                     note_writing(store.root, target)
                 with store.open(file.oid, may_wait=False) as opened:
                     source = opened.path
+                [reasons] = given(reasons_of(wanted.commit))(store.access, [(str(target), file.oid)])
                 try:
                     link_file(
                         source, target, mode="reflink", to_work_tree=True, replace=False, stamp=opened.stamp
@@ -215,7 +219,7 @@ class HubFiles:
                         if opened.stamp is None or not opened.stamp.is_untouched(Stamp.of(target.lstat())):
                             target.unlink()  # but a new version has just replaced it
                 if blob.manifests and target.exists():
-                    store.adopt(target, store.load_manifest(blob.manifests[0], file.oid))
+                    store.adopt(target, store.load_manifest(blob.manifests[0], file.oid), reasons)
                     show_new(store, self._cache, wanted)
             cached = real_path(self._cache.blob(repo, file))
             if store.oid_at(cached) == file.oid or store.seems_unchanged(file.oid, cached):
@@ -536,11 +540,11 @@ class HubFiles:
         if self._others.are_there:
             return Reading(self._node, request)
         upstream = wanted.upstream(self._node.limits.down(Tier.ORIGIN))
-        return HubStream(self._node, upstream, request.oid, request.target)
+        return HubStream(self._node, upstream, request)
 
     async def _request(self, wanted: WantedFile, oid: Oid) -> PullRequest:
         node, file = self._node, wanted.file
-        await asyncio.to_thread(node.restrict if wanted.commit.is_restricted else node.open_up, oid)
+        await asyncio.to_thread(follow_hub, node, [oid], reasons_of(wanted.commit))
         target = await asyncio.to_thread(self._cache.begin_blob, wanted.repo, wanted.commit.id, file)
         if await asyncio.to_thread(is_users_blob, node.store, file, target):
             raise PolicyError(f"{str(target)!r} was edited, or is damaged or unreadable, or the root is full")

@@ -17,9 +17,11 @@ from megalfs.engine.disk.mounts import hangs, thread_time
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.store.reasons import HUB
 from megalfs.errors import BusyError, MegalfsError, SpaceError, StoreError, TemporaryError
 from megalfs.hub.cache.unsynced import marked_in, recover
 from megalfs.hub.client import Hub, HubLimitError
+from megalfs.hub.readers import follow_hub
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
@@ -130,8 +132,7 @@ class LoadedModels:
                 hub.check_here()
                 commit = Hub(hub.url, proxies=hub.proxies).commit(repo, commit_id)  # not a kept answer
                 if not commit.is_restricted:
-                    # Some files may still arrive, or be in no cache.
-                    self._node.open_up(*self._share(hub, repo, commit))
+                    self._share(hub, repo, commit)
                     self._others.mark(repo, is_restricted=False)
                     self._node.announcer.wake()
             except HubLimitError:
@@ -163,13 +164,12 @@ class LoadedModels:
                 except (MegalfsError, OSError):  # the client has its files, and will not ask again
                     hub.answers.confirm_later(repo, commit.id)
 
-    def _share(self, hub: KnownHub, repo: HfRepo, commit: Commit) -> list[Oid]:
-        """Shares the found files of a public commit. Returns the oids of all its large files. Blocks."""
+    def _share(self, hub: KnownHub, repo: HfRepo, commit: Commit) -> None:
+        """Shares the large files of a public commit. Blocks."""
         commit, files = hub.listing(repo, commit)
         if commit.is_restricted:
             raise TemporaryError(f"only a cache lists {repo.path}")
         self._found.note_list(repo, commit.id, files)
         for file in files:
             self._found.look_for(repo, commit.id, file)
-        self._node.give_out(oids := [file.oid for file in files if file.oid is not None])
-        return oids
+        follow_hub(self._node, (file.oid for file in files), HUB)

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.buffers import is_hole
 from megalfs.engine.disk.files import is_network_file_system
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.net.web.upstream import Upstream
+from megalfs.engine.node.access import Arrival
 from megalfs.engine.publish.arriving import ArrivingFile
 from megalfs.engine.pull.blob.reading import LastByte
 from megalfs.engine.writing.partial import Partial
@@ -23,9 +23,9 @@ from megalfs.errors import IntegrityError, SpaceError, StoreError
 from megalfs.hub.cache.unsynced import mark_unsynced
 
 if TYPE_CHECKING:
-    from megalfs.engine.formats.ids import Oid
     from megalfs.engine.formats.manifest_fields import EncodedManifest
     from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.pull.request import PullRequest
 
 # Larger than the blocks that are passed straight to a client, which would time out if the link slowed down.
 BLOCK_BYTES_MAX = 4 << 20
@@ -36,12 +36,13 @@ class HubStream:
 
     is_alone = True
 
-    def __init__(self, node: PeerNode, upstream: Upstream, oid: Oid, target: Path) -> None:
+    def __init__(self, node: PeerNode, upstream: Upstream, request: PullRequest) -> None:
         self.refutations = 0
         self._node = node
         self._upstream = upstream
-        self._oid = oid
-        self._target = target
+        self._oid = request.oid
+        self._target = request.target
+        self._arrival = Arrival(node.access, node.store, request.oid, request.target, request.reasons)
         self._size = upstream.size
         self._fd = -1
         self._file = ArrivingFile(upstream.size)
@@ -87,6 +88,7 @@ class HubStream:
         root = self._node.store.root
         partial = Partial.create_or_resume(self._target, None, root=root, oid=self._oid, size=self._size)
         try:
+            self._arrival.begin()
             self._fd = os.dup(partial.fd)
             kept = min(os.fstat(partial.fd).st_size, self._size)
             partial.check_room(self._size - kept)
@@ -104,6 +106,7 @@ class HubStream:
                 partial.discard()  # it may have gaps, which the next download would send to its client
             raise
         finally:
+            self._arrival.end()
             partial.close()
 
     def _commit(self, partial: Partial, manifest: EncodedManifest) -> None:
@@ -114,8 +117,9 @@ class HubStream:
             raise IntegrityError(f"the bytes from {self._upstream.name} do not match {self._oid}")
         if self._node.settings.durable:
             mark_unsynced(self._target, partial.fd)
+        reasons = self._arrival.settle()
         stamp = partial.commit(replace=True, durable=False, named=self._last.named)
-        self._node.store.adopt(self._target, manifest, stamp=stamp, is_computed=True)
+        self._node.store.adopt(self._target, manifest, reasons, stamp=stamp, is_computed=True)
         self._node.announcer.wake()
 
     def _write(self, partial: Partial) -> None:

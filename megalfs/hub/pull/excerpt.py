@@ -21,6 +21,7 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.threads import StopSignal, in_daemon_thread
 from megalfs.engine.protocol.tally import Snapshot, Tally
 from megalfs.engine.store.path_marks import note_writing
+from megalfs.engine.store.reasons import NO_SHARE, PUBLIC, gated
 from megalfs.engine.store.verify import stamp_holding
 from megalfs.engine.writing.partial import Partial
 from megalfs.hub.core.excerpt import Excerpt
@@ -116,10 +117,12 @@ class ExcerptPull:
                 partial.write(self._written, block)
                 self._written += len(block)
             oid = Oid(hasher.digest())
-            if self._is_private:
-                self._node.restrict(oid)
+            wanted = gated() if self._is_private else PUBLIC
+            [reasons] = self._node.access.for_all(
+                [(oid, wanted if self._node.settings.share else wanted | NO_SHARE, None)]
+            )
             stamp = among_other_pulls(target, lambda: self._give_name(partial, oid))
-            store.adopt_bare(target, oid, stamp=stamp)
+            store.adopt_bare(target, oid, reasons, stamp=stamp)
             self._named(oid)
             remove_overtaken([(target, name)], store.root.owner())
         finally:

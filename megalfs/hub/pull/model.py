@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from megalfs.engine.disk.claim import remove_overtaken
 from megalfs.engine.disk.files import drop_link, exists, is_folder, kind_of, map_os_errors, real_path
 from megalfs.engine.disk.foreign import is_in_cache
-from megalfs.engine.disk.key_log import key_log
 from megalfs.engine.disk.stamp import ChangedError, stamp_of
 from megalfs.engine.disk.target import TRIES_MAX, among_other_pulls, in_the_way, make_parent
 from megalfs.engine.formats.ids import Oid
@@ -34,6 +33,7 @@ from megalfs.engine.publish.moves import follow_move
 from megalfs.engine.pull.job import Job, Jobs, small_job
 from megalfs.engine.pull.request import Located
 from megalfs.engine.pull.targets import Wanted
+from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.path_marks import (
     is_found,
     mark_pulled,
@@ -42,6 +42,7 @@ from megalfs.engine.store.path_marks import (
     pulled_at,
     unmark_pulled,
 )
+from megalfs.engine.store.reasons import FOUND, HUB, NO_SHARE, PUBLIC, Reason, gated
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
 from megalfs.hub.cache.directory import NOTES, HfDirectory, holds_file
 from megalfs.hub.cache.found import is_users_blob
@@ -54,6 +55,7 @@ from megalfs.hub.others import ALONE, Others, found_models
 from megalfs.hub.pull.lookup import HfLookup
 from megalfs.hub.pull.share import HfShare
 from megalfs.hub.pull.target import HfAccess, OtherVersionError
+from megalfs.hub.readers import follow_hub, reasons_of
 from megalfs.hub.wanted import WantedFile, are_many
 
 if TYPE_CHECKING:
@@ -111,7 +113,6 @@ class HfPull:
         self._made: list[Job] = []  # the files that `--layers` and `--experts` make
         self._may_give_out = self._is_upstream or self._is_own_node()
         self._endpoint = hashlib.sha256(self._access.hub.url.encode()).hexdigest()[:32]
-        self._closed_by = key_log(node.store.root.host, "closed-by-1.log")  # the endpoint, by oid
         self._small_found: set[Oid] = set()  # small files from caches, if the Hub is another endpoint
         self._stray_links: dict[str, Path] = {}  # the user's symlinks that `--force` replaces, by file
         self._blob_links: dict[Path, Path] = {}  # blobs that are symlinks, and where they lead
@@ -245,13 +246,9 @@ class HfPull:
         read = dict(zip(missing, jobs, strict=True))
         self._jobs = [(file, read.get(file) or self._job_or_fault(file)) for file in files]
         self._unshown = [file for file, job in self._jobs if job.final is not None]
-        if not commit.is_restricted and self._may_give_out:
-            self._node.give_out([file.oid for file in files if file.oid is not None])
         jobs = [job for _, job in self._jobs]
         # An excerpt sets its readers once it has an oid.
-        self._set_readers(
-            commit, {job.wanted.oid for job in jobs + made if job.error is None and job.pull is None}
-        )
+        self._set_reasons(commit, [job for job in jobs + made if job.error is None and job.pull is None])
         self._record([job for job in jobs + made if job.final is not None])
         if self._typed is not None and self._directory is not None and self._typed != self._directory:
             for job in (each for each in jobs + made if each.error is None):
@@ -304,11 +301,15 @@ class HfPull:
         """Adds small files to the index. Another pull or a client may replace one meanwhile."""
         store = self._node.store
         try:
-            list(publish_many(store, [job.target for job in jobs]))
+            for reasons in {job.wanted.reasons for job in jobs}:
+                paths = [job.target for job in jobs if job.wanted.reasons == reasons]
+                list(publish_many(store, paths, why=given(reasons or FOUND)))
         except (ChangedError, NotFoundError):
             for job in jobs:
                 for _ in range(TRIES_MAX):
-                    if take_up(store, job.target.resolve(), job.wanted.oid):
+                    if take_up(
+                        store, job.target.resolve(), job.wanted.oid, why=given(job.wanted.reasons or FOUND)
+                    ):
                         break
 
     def _show_early(self, file: HfFile) -> None:
@@ -404,28 +405,29 @@ class HfPull:
             return commit.is_current
         return False
 
-    def _set_readers(self, commit: Commit, oids: set[Oid]) -> None:
-        """Sets the readers of files as the Hub says. While the Hub is away, a public file stays public."""
-        node, found = self._node, self._found
-        if commit.is_restricted and commit.is_current:
-            self._restrict(oids)
-            return
-        if commit.is_restricted:
-            private = {oid for oid in oids if not found.is_shared(oid)}
-        else:  # another endpoint cannot make a found or private file public
-            private = {oid for oid in oids if oid in self._small_found or found.is_unshared(oid)}
-            closed_by = self._closed_by.read()
-            own = {oid for oid in oids if self._may_give_out or closed_by.get(str(oid)) == self._endpoint}
-            node.open_up(*own - private)
-        self._restrict({oid for oid in private if node.store.find(oid) is None})
+    def _set_reasons(self, commit: Commit, jobs: list[Job]) -> None:
+        """Applies the Hub's answer to the files that are here, and gives it to the jobs for their new files.
 
-    def _restrict(self, oids: set[Oid]) -> None:
-        """Makes files private. Another endpoint may later open only those that it has closed itself."""
-        if not self._may_give_out:
-            with suppress(OSError):
-                for oid in self._node.readable(None, oids):
-                    self._closed_by.put(str(oid), self._endpoint)
-        self._node.restrict(*oids)
+        Another endpoint opens neither found files nor those that it has not closed itself. While the Hub is away, a
+        public file stays public.
+        """
+        node, oids = self._node, {job.wanted.oid for job in jobs}
+        may_tell = commit.is_current if commit.is_restricted else node.settings.share
+        if self._may_give_out:
+            reasons = reasons_of(commit)
+            follow_hub(node, oids if may_tell else (), reasons)
+        else:
+            reasons = gated(self._endpoint, is_certain=commit.is_current) if commit.is_restricted else PUBLIC
+            answer = reasons if commit.is_restricted else frozenset({Reason("public", self._endpoint)})
+            node.access.follow_hub(oids if may_tell else (), answer)
+        is_final = self._may_give_out and (commit.is_current or not commit.is_restricted)
+        for job in jobs:
+            oid, own = job.wanted.oid, reasons
+            if not is_final and (oid in self._small_found or self._found.is_unshared(oid)):
+                own = FOUND
+            elif not commit.is_current and self._found.is_shared(oid):
+                own = HUB
+            job.wanted = replace(job.wanted, reasons=own if node.settings.share else own | NO_SHARE)
 
     def _allowed(self, files: Iterable[HfFile]) -> Iterable[HfFile]:
         """Leaves out files that would configure git, if the directory is in a work tree."""

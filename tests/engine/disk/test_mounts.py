@@ -17,6 +17,7 @@ from megalfs.engine.net.threads import ANSWERING_MAX, asker, for_asker
 from megalfs.engine.net.web.bulk import BULK_PATH
 from megalfs.engine.publish.publishing import publish_link
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.reasons import FOUND
 from megalfs.engine.store.root import Root
 from megalfs.engine.store.state import FileState
 from megalfs.hub.cache.found import FoundModels
@@ -150,7 +151,7 @@ def test_a_found_file_stays_private_while_it_hangs(up, tmp_path, store):
     wait_until(lambda: found.take_up(oid), "the file is hashed")
     up.clear()
     wait_until(lambda: not found.has(oid), "the file hangs")
-    assert (found.may_have(oid), found.is_unshared(oid)) == (True, True)
+    assert (found.reasons([oid]), found.is_unshared(oid)) == ({oid: FOUND}, True)
 
 
 def test_a_scan_remembers_the_files_that_hang(up, tmp_path, store):

@@ -20,9 +20,12 @@ from megalfs.engine.node.reload import apply
 from megalfs.engine.protocol.messages import Join, PeerAddress, PeerExchange
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.publish.ingest import publish
 from megalfs.engine.publish.publishing import publish_link
 from megalfs.engine.pull.blob.blob import Pull
 from megalfs.engine.pull.request import PullRequest
+from megalfs.engine.store.blob_access import given
+from megalfs.engine.store.reasons import gated
 from megalfs.engine.swarm.questions import Held, HeldManifest, WantedBlob, WantedManifest, WantedMeaning
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.git.lfs.service import LfsService
@@ -120,10 +123,10 @@ def test_an_uninvited_source_joins_only_if_it_admits_our_readers(play, tmp_path,
         ann, bob, eve = await start("ann"), await start("bob"), await start("eve")
         publish_link(ann.store, secret, readers=None if theirs is None else [bob.key.public, *theirs])
         offer_growing(eve)
-        if ours:
-            bob.inherit_readers(ours, OID)
         growing, sources = Growing.of(OID, SIZE, bob.key), Sources(peers=(place(eve),))
         pull = Pull(bob, PullRequest(oid=OID, target=tmp_path / "copy", name="copy", sources=sources))
+        if ours:
+            pull.arrival.narrow(ours)
         pulling = asyncio.create_task(pull.run())
         await until(lambda: bob.swarms.driver(growing.id))
         driver = ann.swarms.open(Join(growing.id, OID, growing.parts.count, True))
@@ -269,28 +272,27 @@ def test_an_image_in_a_foreign_page_starts_no_download(tmp_path, host):
 
 
 @pytest.mark.parametrize("is_added", [True, False])
-def test_gated_files_follow_allow_keys(play, is_added):
+def test_gated_files_follow_allow_keys(play, secret, is_added):
     async def story(start):
         before, after = (frozenset(), frozenset([FRIEND]))[:: 1 if is_added else -1]
         ann = await start("ann", allow_keys=before)
-        ann.restrict(OID)
+        publish(ann.store, secret, why=given(gated()))
         apply(ann, replace(ann.settings, allow_keys=after))
         assert (ann.guard.is_allowed_key(FRIEND) and ann.may_read(FRIEND, OID)) is is_added
 
     play(story)
 
 
-def test_gated_files_follow_allow_keys_once_the_database_is_free(play, monkeypatch):
+def test_gated_files_follow_allow_keys_while_the_database_is_busy(play, secret, monkeypatch):
     monkeypatch.setattr("megalfs.engine.store.repo_db.BUSY_S_MAX", 0.01)
-    monkeypatch.setattr("megalfs.engine.node.node.ALLOW_AGAIN_S", 0.01)
 
     async def story(start):
         ann = await start("ann", allow_keys=frozenset([FRIEND]))
-        ann.restrict(OID)
+        publish(ann.store, secret, why=given(gated()))
         with closing(sqlite3.connect(ann.store.root.path / "repos.sqlite")) as other:
             other.execute("BEGIN IMMEDIATE")
             apply(ann, replace(ann.settings, allow_keys=frozenset()))
-        await until(lambda: not ann.may_read(FRIEND, OID))
+            assert not ann.may_read(FRIEND, OID)
 
     play(story)
 

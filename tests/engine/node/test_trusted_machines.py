@@ -6,12 +6,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from helpers_access import give_reasons
 from processes import Megalfs, ask, wait_until
 
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.reasons import gated
 from megalfs.engine.store.root import Root
-from megalfs.git.repos.table import Repos
 
 SIZES = {"small": 1000, "large": 3_000_000}
 
@@ -24,10 +25,8 @@ def secret(tmp_path: Path, new_node: Callable[[str], Megalfs]) -> str:
 
 def restrict(node: Megalfs, *oids: str) -> None:
     """Like a file that was fetched with a password."""
-    repos = Repos(Root.open(node.root, create=False))
-    for oid in oids:
-        repos.access.set_readers(Oid.parse(oid), [NodeKey.parse(node.ok("auth", "show").out.strip())])
-    repos.close()
+    with Store(Root.open(node.root, create=False)) as store:
+        give_reasons(store, map(Oid.parse, oids), gated())
 
 
 def test_a_password_protected_file_is_served_only_to_the_cluster(

@@ -26,6 +26,7 @@ from megalfs.engine.net.web.bulk import _Body
 from megalfs.engine.protocol.link import Link
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.path_marks import is_found, note_found
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.write_group import NewFile, record_group, write_group
 from megalfs.errors import PolicyError, RemoteProtocolError
@@ -241,7 +242,7 @@ def liar(stage: Stage, directory: Path, name: str) -> Running:
     with make_store(node.directory) as store:
         for place in store.find(manifest.oid).places:  # type: ignore[union-attr]
             store.drop_place(manifest.oid, place.path)
-        store.adopt(other, manifest)
+        store.adopt(other, manifest, PUBLIC)
     return seeder
 
 
@@ -401,7 +402,7 @@ def test_blobs_are_read_across_the_blocks_of_an_answer(block_bytes: int) -> None
 @pytest.mark.parametrize("durable", [True, False])
 def test_one_unwritable_file_does_not_stop_its_group(tmp_path: Path, durable: bool) -> None:
     def new(name: str, content: bytes, *, may_replace: bool = False) -> NewFile:
-        return NewFile(tmp_path / name, oid_of(content), content, False, lambda: may_replace)
+        return NewFile(tmp_path / name, oid_of(content), content, PUBLIC, False, lambda: may_replace)
 
     for name in ("stays", "goes"):
         (tmp_path / name).write_bytes(b"old")

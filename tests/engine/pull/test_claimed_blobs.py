@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import AsyncExitStack
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from hub_nodes import fill_cache, oid_of
@@ -10,19 +11,25 @@ from nodes import place, running, until
 from stand_in_hub import StandInHub, example
 
 from megalfs.engine.net.lan import no_neighbours
+from megalfs.engine.node.access import Arrival
 from megalfs.engine.protocol.messages import Credit, HaveRuns, Join, Leave, Request
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.publish.ingest import publish
 from megalfs.engine.publish.publishing import publish_link
 from megalfs.engine.pull.blob.blob import Pull
+from megalfs.engine.pull.blob.placing import Placement
 from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.name_lookup import Names
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.request import PullRequest
-from megalfs.engine.store.access import FOUND, GATED
+from megalfs.engine.store.blob_access import given
+from megalfs.engine.store.reasons import PUBLIC, gated
 from megalfs.engine.swarm.questions import Held, HeldManifest, WantedBlob
+from megalfs.errors import BusyError
 from megalfs.hub.cache.found import FoundModels
 from megalfs.hub.cache.search import Places
+from megalfs.hub.readers import follow_hub
 
 FRIEND, EVE = (SigningKey(bytes([number]) * 32).public for number in (1, 2))
 SIZES = [1000, 3_000_000]
@@ -103,32 +110,66 @@ def test_a_private_directory_adds_no_readers_to_a_file_from_elsewhere(play, tmp_
         names = Names(bob.peers, bob.record_questions, sources, chosen=frozenset(), neighbours=no_neighbours)
         await pulls.run([str(link)], names)
         assert bob.store.holds(oid)
-        assert [bob.readable(key, [oid, own]) for key in (eve.key.public, FRIEND)] == [[own], [oid, own]]
+        assert [bob.access.readable(key, [oid, own]) for key in (eve.key.public, FRIEND)] == [
+            [own],
+            [oid, own],
+        ]
 
     play(story, "ann", "bob", "eve")
 
 
-@pytest.mark.parametrize("claim", ["list", "tree"])
+@pytest.mark.parametrize("is_running", [False, True])
 @pytest.mark.parametrize("arrival", ["published", "found", "gated", "gated and found"])
-def test_an_earlier_claim_ends_when_the_file_arrives_otherwise(play, tmp_path, claim, arrival):
+def test_a_peers_list_ends_when_the_file_arrives_otherwise(play, tmp_path, is_running, arrival):
     async def story(node):
         model = fill_cache(tmp_path / "hub", "acme/model", StandInHub().add("acme/model", example()))
-        oid, tree = oid_of((model / "model.safetensors").read_bytes()), oid_of(b"tree")
-        node.inherit_readers([EVE], oid if claim == "list" else tree)
-        node.repos.access.restrict_pending(tree, [oid])
-        assert EVE in node.readers_of(oid)
+        oid = oid_of((path := model / "model.safetensors").read_bytes())
+        download = Arrival(node.access, node.store, oid, tmp_path / "copy", PUBLIC)
+        download.begin()
+        download.narrow([EVE])
+        assert EVE in node.access.readers_of(oid)
+        if not is_running:
+            download.end()
         if arrival == "published":
-            publish_link(node.store, model / "model.safetensors", readers=[FRIEND])
-        if "gated" in arrival:
-            node.restrict(oid)
-            node.inherit_readers([EVE], oid)  # a neighbour's list does not replace ours
-        if "found" in arrival:
-            assert FoundModels(node.store, Places([tmp_path / "hub"])).take_up(oid)
-        node.open_up(FOUND, GATED)  # anyone can make files with these ids
-        node.inherit_readers([EVE], FOUND, GATED)
+            publish_link(node.store, path, readers=[FRIEND])
+        elif arrival == "gated":
+            assert node.access.for_all([(oid, gated(), frozenset([str(EVE)]))]) == [gated()]
+            publish(node.store, path, why=given(gated()))
+        else:
+            node.found = FoundModels(node.store, Places([tmp_path / "hub"]))
+            follow_hub(node, [oid] * ("gated" in arrival), gated())
+            assert node.found.take_up(oid)
         assert [node.may_read(key, oid) for key in (EVE, FRIEND)] == [False, arrival != "found"]
 
     play(story, "node", allow_keys=frozenset([FRIEND]))
+
+
+@pytest.mark.parametrize("left", ["partial", "file"])
+def test_the_next_pull_keeps_the_list_that_came_with_the_bytes(play, tmp_path, monkeypatch, left):
+    """The first pull ends just before or after its rename. The second one hears of no list."""
+
+    async def story(ann, bob, carol):
+        secret_at(tmp_path / "open", SIZES[-1])
+        publish(carol.store, tmp_path / "open")
+        oid = secret_at(tmp_path / "secret", SIZES[-1])
+        link = publish_link(ann.store, tmp_path / "secret", readers=[bob.key.public, FRIEND]).link
+
+        async def pull(*peers):
+            sources = Sources(peers=peers)
+            pulls = PullSet(
+                bob, PullOptions(dest=tmp_path / "copy", sources=sources), tmp_path, uses_lan=False
+            )
+            await pulls.run([str(link)], Names(bob.peers, bob.record_questions, sources))
+
+        with monkeypatch.context() as patch:
+            failing = (Placement, "_give_name") if left == "partial" else (bob.store, "adopt")
+            patch.setattr(*failing, Mock(side_effect=BusyError("not now")))
+            with pytest.raises(BusyError):
+                await pull(place(ann))
+        await pull(place(carol))
+        assert [bob.may_read(key, oid) for key in (None, EVE, FRIEND)] == [False, False, True]
+
+    play(story, "ann", "bob", "carol")
 
 
 def test_a_pull_succeeds_although_its_sources_do_not_list_each_other(play, tmp_path):

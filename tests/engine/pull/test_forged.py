@@ -36,6 +36,7 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.protocol.link import Link
 from megalfs.engine.protocol.signing import ManifestSignature, sign_manifest
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.root import Root
 
 SPLICED = {"splice", "splice and states"}
@@ -185,7 +186,7 @@ def signed_forger(scene: Scene, name: str, signature: ManifestSignature, manifes
     path = node.directory / "forged.bin"
     path.write_bytes(scene.content)
     with Store(Root.open(node.root, create=True)) as store:
-        store.adopt(path, manifest, signatures=[signature])
+        store.adopt(path, manifest, PUBLIC, signatures=[signature])
     return node.serve("node", "start")
 
 

@@ -18,6 +18,7 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.pull.job import small_job
 from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.writing.originals import Fate, Originals
 from megalfs.engine.writing.write_group import NewFile, record_group, write_group
 from megalfs.errors import PolicyError
@@ -76,7 +77,7 @@ def test_a_group_keeps_and_records_the_equal_file_of_another_pull(tmp_path, befo
         return may_replace
 
     with make_store(tmp_path) as store:
-        named, errors = write_group(store, [NewFile(target, OID, NEW, False, ask)], durable=False)
+        named, errors = write_group(store, [NewFile(target, OID, NEW, PUBLIC, False, ask)], durable=False)
         record_group(store, named)
         assert (errors, store.oid_at(target), target.stat().st_ino) == ({}, OID, inodes[-1])
     assert litter(tmp_path) == []
@@ -88,7 +89,7 @@ def test_a_group_keeps_and_records_the_equal_file_of_another_pull(tmp_path, befo
 def test_a_group_refuses_a_file_that_is_only_similar(tmp_path, content, is_executable):
     put(target := tmp_path / "file", content)
     with make_store(tmp_path) as store:
-        file = NewFile(target, OID, NEW, is_executable, lambda: False)
+        file = NewFile(target, OID, NEW, PUBLIC, is_executable, lambda: False)
         named, errors = write_group(store, [file], durable=False)
     assert (named, type(errors[target]), target.read_bytes()) == ([], PolicyError, content)
     assert litter(tmp_path) == []

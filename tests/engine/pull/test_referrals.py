@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 from random import Random
 
 import pytest
+from helpers_access import give_reasons
 from nodes import place, running, until, url
 
 from megalfs.engine.formats.hostport import HostPort
@@ -21,6 +22,7 @@ from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.name_lookup import Names
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.small import bulk, leechers, small
+from megalfs.engine.store.reasons import copy_for
 from megalfs.engine.swarm.questions import Referrals, WantedReferrals
 from megalfs.errors import NotFoundError
 
@@ -218,7 +220,7 @@ def test_private_files_stay_private(play):
     async def story(scene):
         first, second, stranger = [await scene.node(name) for name in ("first", "second", "stranger")]
         readers = {each.key.public for each in (scene.seeder, first, second)}
-        scene.seeder.repos.access.set_readers_of_all(scene.oids, readers)
+        give_reasons(scene.seeder.store, scene.oids, copy_for(map(str, readers)))
         assert await scene.claim(stranger) == {""}
         await scene.pull(first)
         assert await scene.claim(stranger) == {""}
@@ -232,7 +234,7 @@ def test_a_leecher_cannot_make_public_files_private(play):
     async def story(scene):
         first, second = await scene.node("first"), await scene.node("second")
         await scene.pull(first)
-        first.repos.access.set_readers_of_all(scene.oids, {second.key.public})
+        give_reasons(first.store, scene.oids, copy_for([str(second.key.public)]))
         assert (await scene.pull(second)).by_peer[str(place(first))] == TOTAL
         assert all(second.may_read(None, oid) for oid in scene.oids)
 

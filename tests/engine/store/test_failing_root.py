@@ -17,6 +17,7 @@ from megalfs.engine.disk.key_log import KeyLog
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.publish.moves import follow_move
 from megalfs.engine.publish.publishing import publish_link
+from megalfs.engine.store.blob_access import in_the_open
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.naming import known_records
 from megalfs.engine.store.path_marks import is_found, mark_unpublished, note_found
@@ -66,13 +67,13 @@ def test_a_repair_keeps_the_index_if_it_cannot_read_a_record(store, pattern, cod
     assert store.repair() == 1
 
 
-@pytest.mark.parametrize(("size", "pattern"), [(1, "found-1.log"), (20 << 20, "found/*")])
-def test_a_found_file_stays_the_users(store, tmp_path, size, pattern):
+@pytest.mark.parametrize("size", [1, 20 << 20])
+def test_a_found_file_stays_the_users(store, tmp_path, size):
     (path := tmp_path / "weights").write_bytes(bytes(size))
     note_found(store.root, path)
     for code in (errno.EIO, errno.ESHUTDOWN, errno.ESTALE, errno.EACCES):
         kind = NotAuthorisedError if code == errno.EACCES else StoreError
-        with unreadable(pattern, code), pytest.raises(kind, match=os.strerror(code).lower()):
+        with unreadable("found-1.log", code), pytest.raises(kind, match=os.strerror(code).lower()):
             is_found(store.root, path)
     for code in (errno.EIO, errno.ESHUTDOWN, errno.ESTALE):
         with unreadable("weights", code, calls=[(Path, "stat")]):
@@ -83,15 +84,15 @@ def test_a_found_file_stays_the_users(store, tmp_path, size, pattern):
 def test_a_found_file_is_not_recorded_without_its_note(store, tmp_path, code):
     (path := tmp_path / "weights").write_bytes(b"weights")
     with unreadable("found-1.log", code), pytest.raises(MegalfsError, match=os.strerror(code).lower()):
-        take_up_found(store, path, oid_of(b"weights"), is_shared=True)
-    assert take_up_found(store, path, oid_of(b"weights"), is_shared=True)
+        take_up_found(store, path, oid_of(b"weights"), lambda _: None, in_the_open)
+    assert take_up_found(store, path, oid_of(b"weights"), lambda _: None, in_the_open)
     assert is_found(store.root, path)
 
 
 def test_a_moved_file_stays_the_users_on_a_full_root(store, tmp_path):
     (path := tmp_path / "old/weights").parent.mkdir()
     path.write_bytes(b"weights")
-    assert take_up_found(store, path, oid_of(b"weights"), is_shared=True)
+    assert take_up_found(store, path, oid_of(b"weights"), lambda _: None, in_the_open)
     path.parent.symlink_to(new := path.parent.rename(tmp_path / "new"))
     with pytest.MonkeyPatch.context() as patch, suppress(SpaceError):
         patch.setattr(KeyLog, "put", MagicMock(side_effect=OSError(errno.ENOSPC, "")))

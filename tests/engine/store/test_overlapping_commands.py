@@ -18,6 +18,7 @@ from megalfs.engine.publish.publishing import publish_path
 from megalfs.engine.publish.unpublishing import unpublish
 from megalfs.engine.store import index_file, turns
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.writing.gc import collect
 from megalfs.errors import BusyError
 
@@ -107,7 +108,9 @@ def test_gc_keeps_the_manifest_of_a_file_that_is_being_recorded(
         manifest = published(theirs, path := tmp_path / "file", random_bytes(MIB + 1))
     after = store.sidecars, "write_manifest"
     overlap(
-        lambda: store.adopt(path, manifest, has_sidecars=True), after=after, second=lambda: collect(other)
+        lambda: store.adopt(path, manifest, PUBLIC, has_sidecars=True),
+        after=after,
+        second=lambda: collect(other),
     )
     assert_served(store, path)
 
@@ -156,7 +159,7 @@ def test_a_file_may_be_unpublished_right_after_its_commit(
     manifest = published(store, path := tmp_path / "file", random_bytes(size))
     store.forget(manifest.oid)
     after = store.index.file, "_commit"
-    overlap(lambda: store.adopt(path, manifest), after=after, second=lambda: unpublish(other, path))
+    overlap(lambda: store.adopt(path, manifest, PUBLIC), after=after, second=lambda: unpublish(other, path))
     assert store.find(manifest.oid) is None
 
 

@@ -1,4 +1,4 @@
-"""Found files stay their user's, whether a log or a file of their own says so."""
+"""Found files stay their user's, also those that an older version has noted in files."""
 
 import hashlib
 import itertools
@@ -9,6 +9,7 @@ import pytest
 
 from megalfs.engine.disk.files import real_path
 from megalfs.engine.disk.key_log import KeyLog
+from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.path_marks import is_found, note_creating, note_found, note_writing
 from megalfs.engine.store.record_log import LOGGED_BYTES_MAX
 from megalfs.engine.store.root import Root
@@ -32,7 +33,8 @@ def found(request, tmp_path, root):
         note_file(root, path).write_bytes(b"\n")
     if "older" not in request.param:
         note_found(root, path)
-    assert note_file(root, path).exists() == (request.param != "small")
+    Store(root).close()
+    assert not (root.host / "found").exists()
     return path
 
 
@@ -62,12 +64,11 @@ def test_a_new_file_at_the_path_of_a_removed_one_is_not_found(root, found, note)
     assert not is_found(root, found)
 
 
-def test_a_downgrade_gives_each_note_its_file(tmp_path, megalfs):
+def test_a_downgrade_keeps_the_notes(tmp_path, megalfs):
     root = Root.open(megalfs.root, create=True)
     (path := tmp_path / "model").touch()
     note_found(root, path)
     megalfs.ok("repair", "--downgrade")
-    assert note_file(root, path).read_bytes() == b"\n"
     assert is_found(root, path)
 
 

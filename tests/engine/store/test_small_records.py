@@ -27,6 +27,7 @@ from megalfs.engine.store import index_file
 from megalfs.engine.store.blobs import HashedFile, Store
 from megalfs.engine.store.find_chunk import ChunkFinder
 from megalfs.engine.store.holdings import count_holdings, holdings
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.record_log import BlobRecord, RecordLog
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.gc import collect
@@ -106,7 +107,9 @@ def test_the_manifest_of_an_unfinished_pull_adds_no_file(tmp_path: Path) -> None
             store.note_manifest(manifest)
         assert list(store.root.manifests.iterdir()) == store.blobs() == []
         store.refute(false.id, false.oid)
-        store.adopt(tmp_path / "0.bin", done, signatures=[sign_manifest(SigningKey(bytes(32)), done.id)])
+        store.adopt(
+            tmp_path / "0.bin", done, PUBLIC, signatures=[sign_manifest(SigningKey(bytes(32)), done.id)]
+        )
         store.note_manifest(done)  # a thread of the pull may come this late
         assert {oid for _, oid in store.index.manifests.noted()} == {begun.oid, dropped.oid}
         Partial.create_or_resume(tmp_path / "begun.bin", begun, root=store.root).close()
@@ -181,8 +184,8 @@ def test_a_pulled_file_keeps_its_signatures_and_gets_ours_when_published(tmp_pat
     with make_store(tmp_path, "theirs") as theirs, make_store(tmp_path) as store:
         manifest, ours = published(theirs, path, b"content"), store.root.identity.load_or_create_key()
         signature = sign_manifest(SigningKey(bytes(32)), manifest.id)
-        store.adopt(path, manifest, signatures=[signature])
-        store.adopt(path, manifest)
+        store.adopt(path, manifest, PUBLIC, signatures=[signature])
+        store.adopt(path, manifest, PUBLIC)
         assert store.signatures(manifest.id, manifest.oid) == (signature,)
         publish_path(store, path.parent)
         store.repair()
@@ -231,6 +234,7 @@ def test_the_log_has_what_each_transaction_leaves_in_the_index(tmp_path: Path, s
                             str(tmp_path / str(rng.randint(step, step + 1))),
                             one_chunk_manifest(b"%3d" % rng.randint(4 * step, 4 * step + 7)),
                             Stamp(1, rng.randrange(1000), 3, 4, 5),
+                            PUBLIC,
                         )
                         for _ in range(rng.randint(1, 3))
                     ]

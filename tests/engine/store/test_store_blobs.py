@@ -22,6 +22,7 @@ from megalfs.engine.publish.ingest import publish, publish_bytes
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.find_chunk import ChunkFinder
 from megalfs.engine.store.index import Blob, Place
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.root import Root
 from megalfs.engine.store.state import FileState, state_of
 from megalfs.engine.writing.gc import collect
@@ -245,7 +246,7 @@ def test_a_device_number_alone_costs_samples(tmp_path: Path) -> None:
         blob = store.find(manifest.oid)
         assert blob is not None
         (place,) = blob.places
-        renumbered = Place(path, replace(place.stamp, dev=place.stamp.dev + 1))
+        renumbered = Place(path, replace(place.stamp, dev=place.stamp.dev + 1), PUBLIC)
         store.record(renumbered, manifest.oid, None)
         with store.open(manifest.oid) as opened:
             assert opened.stamp == place.stamp
@@ -260,7 +261,7 @@ def test_a_device_number_with_other_bytes_is_noticed(tmp_path: Path) -> None:
         manifest = published(store, path, CONTENT)
         path.write_bytes(bytes(len(CONTENT)))
         stamp = Stamp.of(path.stat())
-        store.record(Place(path, replace(stamp, dev=stamp.dev + 1)), manifest.oid, None)
+        store.record(Place(path, replace(stamp, dev=stamp.dev + 1), PUBLIC), manifest.oid, None)
         with pytest.raises(ChangedError):
             store.open(manifest.oid)
 
@@ -271,7 +272,9 @@ def test_verify_finds_bit_rot_under_an_unchanged_stamp(tmp_path: Path) -> None:
         manifest = published(store, path, CONTENT)
         assert store.verify(manifest.oid) == {path: True}
         path.write_bytes(CONTENT[:MIB] + b"!" + CONTENT[MIB + 1 :])
-        store.record(Place(path, Stamp.of(path.stat())), manifest.oid, None)  # as a flipped bit on the disk
+        store.record(
+            Place(path, Stamp.of(path.stat()), PUBLIC), manifest.oid, None
+        )  # as a flipped bit on the disk
         store.open(manifest.oid).close()
         seen: list[int] = []
         assert store.verify(manifest.oid, progress=seen.append) == {path: False}
@@ -283,7 +286,7 @@ def test_a_blob_without_a_manifest_is_checked_as_a_whole(tmp_path: Path) -> None
     path = tmp_path / "file"
     path.write_bytes(CONTENT)
     with make_store(tmp_path) as store:
-        blob = store.adopt_bare(path, _oid(CONTENT))
+        blob = store.adopt_bare(path, _oid(CONTENT), PUBLIC)
         assert blob.manifests == ()
         assert store.verify(blob.oid) == {path: True}
         path.write_bytes(CONTENT + b"x")
@@ -295,7 +298,7 @@ def test_adopting_another_size_is_refused(tmp_path: Path) -> None:
         manifest = published(store, tmp_path / "a", CONTENT)
         (tmp_path / "b").write_bytes(b"short")
         with pytest.raises(ChangedError, match="has 5 bytes"):
-            store.adopt(tmp_path / "b", manifest)
+            store.adopt(tmp_path / "b", manifest, PUBLIC)
 
 
 @pytest.mark.parametrize(
@@ -361,7 +364,7 @@ def test_a_sha256_from_a_peers_manifest_is_recomputed_before_use(tmp_path: Path)
     )  # fmt: skip
     (tmp_path / "pulled").write_bytes(CONTENT)
     with make_store(tmp_path) as store:
-        store.adopt(tmp_path / "pulled", lying)
+        store.adopt(tmp_path / "pulled", lying, PUBLIC)
         chunks = ChunkFinder(store)
         assert chunks.find("sha256", lie[0].tobytes()) is None
         assert chunks.find("sha256", true.sha256[1].tobytes()) is not None

@@ -9,13 +9,21 @@ from helpers_store import MIB, make_store, random_bytes, safetensors_bytes
 from megalfs.engine.disk.files import write_all
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.publish.ingest import hash_path
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.writing.write_group import NewFile, write_group
 from megalfs.errors import IntegrityError
 
 
 def write(directory, contents):
     files = [
-        NewFile(directory / str(number), Oid(hashlib.sha256(content).digest()), content, False, lambda: False)
+        NewFile(
+            directory / str(number),
+            Oid(hashlib.sha256(content).digest()),
+            content,
+            PUBLIC,
+            False,
+            lambda: False,
+        )
         for number, content in enumerate(contents)
     ]
     with make_store(directory) as store:

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import subprocess
+from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
 from unittest.mock import DEFAULT, AsyncMock, MagicMock
@@ -17,8 +18,10 @@ from nodes import running, url
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net import reach
+from megalfs.engine.node.node import PeerNode
 from megalfs.engine.publish.ingest import publish
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.root import Root
 from megalfs.errors import BusyError
 from megalfs.git.lfs.client.client import LfsClient, UploadTarget
@@ -29,6 +32,7 @@ from megalfs.git.lfs.transfers import whole
 from megalfs.git.lfs.transfers.delivery import Delivery
 from megalfs.git.lfs.transfers.unsynced import Unsynced
 from megalfs.git.repos.shared import add_repository
+from megalfs.git.repos.table import Repos
 
 DATA = random_bytes(100_000)
 OID = Oid(sha256(DATA).digest())
@@ -43,12 +47,17 @@ def work(tmp_path: Path) -> Path:
     return path
 
 
+def add_to(node: PeerNode, work: Path, name: str | None = None) -> None:
+    with closing(Repos(node.store.root)) as repos:
+        add_repository(repos, node.key.public, work, name=name)
+
+
 def test_a_push_in_chunks_reaches_the_shared_work_tree(tmp_path: Path, work: Path) -> None:
     (file := tmp_path / "weights").write_bytes(DATA)
 
     async def main() -> None:
         async with running(tmp_path / "ann", services=[LfsService]) as ann, running(tmp_path / "bob") as bob:
-            add_repository(ann.repos, ann.key.public, work)
+            add_to(ann, work)
             publish(bob.store, file)
             reach.name([url(ann)])
             link, client = Action(f"{url(ann)}/model.git/info/lfs/objects/{OID}", {}), LfsClient()
@@ -71,9 +80,9 @@ def test_a_renamed_repository_keeps_its_locks(tmp_path: Path, work: Path) -> Non
                 async with http.post(locks + route, json={"path": "a.bin"}) as response:
                     return response.status, await response.json()
 
-            add_repository(ann.repos, ann.key.public, work)
+            add_to(ann, work)
             lock = (await post("model"))[1]["lock"]
-            add_repository(ann.repos, ann.key.public, work, name="new")
+            add_to(ann, work, name="new")
             assert [(await post(name))[0] for name in ("new", "other", "third")] == [409, 201, 201]
             assert (await post("new", "/verify"))[1]["ours"] == [lock]
             assert (await post("new", f"/{lock['id']}/unlock"))[0] == 200
@@ -94,7 +103,7 @@ def test_a_download_is_recorded_once_the_index_is_free(
             node = MagicMock(store=store, is_draining=is_closing)
             downloads = whole.WholeDownloads(node, MagicMock(get=AsyncMock()))
             assert await downloads._get(
-                whole._Wanted(OID, len(DATA), str(tmp_path), False, ""), MagicMock(), None
+                whole._Wanted(OID, len(DATA), str(tmp_path), False, "", PUBLIC), MagicMock(), None
             )
             await downloads.record()
             await downloads.record()

@@ -16,6 +16,7 @@ from git.lfs.test_lfs_client import Reply, Request, Scripted, url, with_client
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net import reach
+from megalfs.engine.store.reasons import PUBLIC
 from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.client.requests import Requests, directory_of
 from megalfs.git.lfs.client.short_gets import ShortGets
@@ -55,7 +56,7 @@ def fetch(url: str, directory: Path, get: Callable[[Request, bytes], Reply], **g
         whole = WholeDownloads(node, client)
         whole._publish = MagicMock()
         sizes = {Oid.parse(oid): len(body) for oid, body in BODIES.items()}
-        left.extend(map(str, await whole.fetch([f"{url}/lfs"], sizes, directory)))
+        left.extend(map(str, await whole.fetch([f"{url}/lfs"], sizes, directory, PUBLIC)))
         await whole.record()
 
     left: list[str] = []

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.store.reasons import EVERYONE, NOBODY
 from megalfs.engine.store.repo_db import _MIGRATIONS, SCHEMA_VERSION, RepoDb
 from megalfs.engine.store.root import Root
 from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError
@@ -165,20 +165,17 @@ def test_a_copy_is_found_in_a_moved_root(repos: Repos, tmp_path: Path) -> None:
     moved.close()
 
 
-def test_a_blob_has_readers_of_its_own(repos: Repos) -> None:
-    oid, reader = Oid(bytes(32)), SigningKey(bytes([1]) * 32).public
-    assert repos.access.may_read(None, oid)
-    repos.access.set_readers(oid, [OWNER.public, reader])
-    repos.access.restrict(ID, [oid])  # of a repository that is public
-    repos.access.set_readers(ID, [OWNER.public])
-    assert [repos.access.may_read(key, oid) for key in (reader, SigningKey(bytes(32)).public, None)] == [
-        True,
-        False,
-        False,
-    ]
-    repos.access.set_readers(oid, ())
-    assert repos.access.may_read(None, oid)
-    assert not repos.access.may_read(None, ID)
+def test_the_blobs_of_a_repository_have_its_readers_also_after_its_removal(repos: Repos) -> None:
+    access, name, writer = repos.access, str(ID), SigningKey(bytes([1]) * 32).public
+    assert access.audience(name) == NOBODY, "it is unknown"
+    repos.learn(state(1))
+    access.set_writers(ID, [writer])
+    assert access.audience(name) is EVERYONE
+    repos.remove(ID)
+    assert access.audience(name) is EVERYONE
+    access.set_readers(ID, [OWNER.public])
+    assert access.audience(name) == {str(OWNER.public), str(writer)}
+    assert not access.may_read(None, ID)
 
 
 def test_an_owner_counts_as_followed_only_after_follow(repos: Repos) -> None:

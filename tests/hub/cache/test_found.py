@@ -162,7 +162,7 @@ def test_a_public_model_is_public_although_a_neighbour_only_found_it(
                     schemes=[HfScheme(HfAccess.of({"HF_HOME": str(home)}, upstream.url, proxies={}))]
                 ),
                 store=bob.store,
-                settings=replace(bob.settings, share=False),
+                settings=replace(bob.settings, listen=HostPort("127.0.0.1", 0)),
                 cwd=home,
                 on_progress=lambda _: None,
                 stop=asyncio.Event(),
@@ -454,7 +454,7 @@ def test_a_part_of_a_model_does_not_hide_the_rest(
                     ]
                 ),
                 store=store,
-                settings=Settings(discover=False, share=False, hub_upstream=upstream.url, **more),
+                settings=Settings(discover=False, hub_upstream=upstream.url, **more),
                 cwd=tmp_path,
                 on_progress=lambda _: None,
                 stop=asyncio.Event(),

@@ -71,7 +71,7 @@ def pull(
             [target],
             PullOptions(schemes=[HfScheme(HfAccess.of(environ, None, proxies={}))], **options),
             store=store,
-            settings=Settings(discover=False, share=False, hub_upstream=hub.url if is_upstream else None),
+            settings=Settings(discover=False, hub_upstream=hub.url if is_upstream else None),
             cwd=home,
             on_progress=lambda _: None,
             stop=asyncio.Event(),
@@ -345,7 +345,7 @@ def test_a_second_machine_updates_a_shared_directory_but_not_an_edit(tmp_path: P
 def test_a_file_that_another_pull_has_not_recorded_yet_is_not_found(
     tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def stop(*_: object) -> None:
+    def stop(*_: object, **__: object) -> None:
         raise PolicyError("stopped")
 
     hub.add("acme/minilm", FILES)

@@ -17,6 +17,7 @@ from megalfs.config import LinkMode, Settings
 from megalfs.engine.api import run_pull
 from megalfs.engine.publish.publishing import link_of, publish_path
 from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.store.blob_access import in_the_open
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.engine.writing.removing import remove
@@ -63,7 +64,7 @@ def pull(store: Store, target: str, dest: Path, *, link: LinkMode = "auto", forc
 def found_file(store: Store, path: Path) -> Path:
     path.parent.mkdir(exist_ok=True)
     path.write_bytes(WEIGHTS)
-    assert take_up_found(store, path, oid_of(WEIGHTS), is_shared=True)
+    assert take_up_found(store, path, oid_of(WEIGHTS), lambda _: None, in_the_open)
     return path
 
 

@@ -93,13 +93,15 @@ def test_shared_files_are_appended_to_their_list(tmp_path):
     oids = [oid_of(file.content) for file in repository.files.values()]
     with Store(Root.open(tmp_path / "root", create=True)) as store:
         node, command, later = (FoundModels(store, Places([tmp_path / "hub"])) for _ in range(3))
-        path = store.root.host / "shared-models"
-        path.write_text(f"{oids[0]}\n{Random(1).randbytes(9).hex()}")  # a crash has cut the last line
+        path = store.root.host / "hub-answers-1.log"
+        path.write_text(
+            f"\n{oids[0]} public;\n{Random(1).randbytes(9).hex()}"
+        )  # a crash has cut the last line
         inode = path.stat().st_ino
         command.scan()
-        assert node.share(oids[:2]) == [oids[1]]
-        assert command.share(oids[2:]) == [oids[2]]
-        assert later.share(oids) == []
+        assert [node.note_answer([oid], is_public=True) for oid in oids[:2]] == [False, True]
+        assert command.note_answer(oids[2:], is_public=True)
+        assert not later.note_answer(oids, is_public=True)
         assert path.stat().st_ino == inode
 
 

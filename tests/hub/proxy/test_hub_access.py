@@ -83,7 +83,7 @@ async def pull(home, hub, name=NAME, *, token="", endpoint="", settings=None, sh
             [f"hf://{name}"],
             PullOptions(schemes=[HfScheme(HfAccess.of(environ, hub.url, proxies={}), share)], **options),
             store=store,
-            settings=Settings(discover=False, share=False, hub_upstream=hub.url, **settings or {}),
+            settings=Settings(discover=False, hub_upstream=hub.url, **settings or {}),
             cwd=home,
             on_progress=lambda _: None,
             stop=asyncio.Event(),

@@ -26,8 +26,9 @@ from megalfs.engine.pull import command
 from megalfs.engine.pull.blob.offers import node_url
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.small import bulk, in_memory, small
+from megalfs.engine.store.blob_access import BlobAccess
 from megalfs.engine.store.blobs import Store
-from megalfs.engine.store.repo_db import RepoDb
+from megalfs.engine.store.reasons import HUB
 from megalfs.engine.store.root import Root
 from megalfs.engine.swarm.questions import Held, WantedBlob
 from megalfs.engine.writing.partial import Partial
@@ -38,6 +39,7 @@ from megalfs.hub.client import Hub
 from megalfs.hub.proxy import gateway
 from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
+from megalfs.hub.readers import follow_hub
 from megalfs.keep import kept_models
 from megalfs.keep.keeper import Keeper
 from megalfs.keep.kept_models import HubNames
@@ -231,8 +233,8 @@ def test_keep_does_not_wait_for_a_thread_that_waits_for_the_index(tmp_path, monk
 
 @pytest.mark.parametrize("fetch", [by_pull, by_keep])
 def test_the_readers_of_all_files_change_together(tmp_path, monkeypatch, hub, fetch):
-    transactions, writing = [], RepoDb.writing
-    monkeypatch.setattr(RepoDb, "writing", lambda db: transactions.append(db) or writing(db))
+    transactions, rewrite = [], BlobAccess.rewrite
+    monkeypatch.setattr(BlobAccess, "rewrite", lambda *args: transactions.append(1) or rewrite(*args))
     images = hub.add_data_set(NAME, 20, 100)
     fill_cache(tmp_path / "hub", NAME, images)
 
@@ -383,7 +385,7 @@ def test_a_bulk_answer_has_found_files_for_their_readers_only(tmp_path, images, 
             await member.peers.connect("127.0.0.1", node.port)
             assert await asyncio.to_thread(ask, member, node) == (intact, (str(node.key.public),))
             assert await asyncio.to_thread(ask, stranger, node) == ([None] * COUNT, ())
-            node.give_out(oids)
+            follow_hub(node, oids, HUB)
             assert await asyncio.to_thread(ask, stranger, node) == (intact, ())
             assert node.store.count() == 0
 

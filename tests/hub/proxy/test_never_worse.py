@@ -93,7 +93,7 @@ def test_a_root_that_cannot_be_used(tmp_path, upstream, monkeypatch, fault):
                 for name in ("others.exists", "answers.HubAnswers._withdraw"):
                     patch.setattr(f"megalfs.hub.{name}", Mock(side_effect=OSError(errno.EIO, "")))
             else:
-                node.restrict(oid_of(b""))
+                assert node.store.access.rules
                 (node.store.root.path / fault).write_bytes(b"x" * 9999)
             assert (await get(node, FILE, method="HEAD")).status == 200
             assert (await get(node, FILE)).body == WEIGHTS

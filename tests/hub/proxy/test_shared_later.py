@@ -12,7 +12,9 @@ from hub_nodes import fill_cache, get, has, hub_node, oid_of
 from nodes import until
 from stand_in_hub import StandInHub
 
+from megalfs.engine.store.reasons import HUB
 from megalfs.errors import BusyError, SpaceError, StoreError
+from megalfs.hub.readers import follow_hub
 
 NAME = "acme/minilm"
 WEIGHTS = Random(7).randbytes(100_000)
@@ -46,18 +48,18 @@ def test_the_hub_refuses_the_list_for_a_moment(tmp_path, hub, status):
 
 
 @pytest.mark.parametrize("kind", [BusyError, SpaceError, StoreError])
-def test_the_table_of_readers_fails_for_a_moment(tmp_path, hub, monkeypatch, kind):
+def test_the_index_fails_for_a_moment(tmp_path, hub, monkeypatch, kind):
     async def scene():
         async with hub_node(tmp_path, hub.url) as node:
             assert await asyncio.to_thread(node.found.take_up, OID)
-            write, errors = node.repos.access.set_readers_of_all, [kind("not now"), kind("not yet")]
+            write, errors = node.store.access.rewrite, [kind("not now"), kind("not yet")]
 
             def failing(*args):
                 if errors:
                     raise errors.pop()
                 write(*args)
 
-            monkeypatch.setattr(node.repos.access, "set_readers_of_all", failing)
+            monkeypatch.setattr(node.store.access, "rewrite", failing)
             assert (await get(node, REVISION)).status == 200
             await until(lambda: node.may_read(None, OID))
             assert not errors
@@ -78,9 +80,9 @@ def test_the_next_load_completes_an_interrupted_one(tmp_path, hub, monkeypatch, 
         async with hub_node(tmp_path, hub.url) as node:
             assert await asyncio.to_thread(node.found.take_up, OID)
             with monkeypatch.context() as patch:
-                patch.setattr(node.repos.access, "set_readers_of_all", failing)
+                patch.setattr(node.store.access, "rewrite", failing)
                 with pytest.raises(SpaceError):
-                    node.give_out([OID])
+                    follow_hub(node, [OID], HUB)
             if not restarts:
                 await load(node)
         async with hub_node(tmp_path, hub.url) as node:
@@ -92,7 +94,7 @@ def test_the_next_load_completes_an_interrupted_one(tmp_path, hub, monkeypatch, 
 def test_the_model_is_loaded_while_it_is_hashed_for_the_cluster(tmp_path, hub):
     async def scene():
         async with hub_node(tmp_path, hub.url) as node, hub_node(tmp_path / "stranger") as stranger:
-            assert await asyncio.to_thread(node.found.take_up, OID, lambda _: node.give_out([OID]))
+            assert await asyncio.to_thread(node.found.take_up, OID, lambda _: follow_hub(node, [OID], HUB))
             assert await has(stranger, node, WEIGHTS)
 
     asyncio.run(scene())

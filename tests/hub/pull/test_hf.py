@@ -395,7 +395,7 @@ def pull(root: Path, target: str, options: PullOptions, **settings: Any) -> Pull
             [target],
             options,
             store=store,
-            settings=Settings(discover=False, share=False, **settings),
+            settings=Settings(discover=False, **settings),
             cwd=root.parent,
             on_progress=lambda _: None,
             stop=asyncio.Event(),

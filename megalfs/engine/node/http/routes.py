@@ -111,8 +111,9 @@ def for_readers(node: PeerNode) -> Middleware:
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         if route_of(request).startswith("/v1/file/{oid}") and not _SHORT.match(request.match_info["oid"]):
             oid = Oid.parse(request.match_info["oid"])
-            if not await for_asker(_may_read, node, request, oid):
-                is_manifest = request.path.endswith(("/chunks", "/manifests"))
+            is_manifest = request.path.endswith(("/chunks", "/manifests"))
+            may_get = node.access.may_describe if request.path.endswith("/chunks") else node.may_read
+            if not await for_asker(may_get, _asker(node, request), oid):
                 raise node.absence(f"{'manifest of' if is_manifest else 'blob'} {oid}")
         return await handler(request)
 
@@ -130,7 +131,7 @@ def _may_read(node: PeerNode, request: web.Request, oid: Oid) -> bool:
 
 def readers_header(node: PeerNode, *oids: Oid) -> dict[str, str]:
     """The headers for restricted blobs. They carry the access list, which the receiver must apply too. Blocks."""
-    if (readers := node.readers_of(*oids)) is None:
+    if (readers := node.access.readers_of(*oids)) is None:
         return {}
     return {READERS_HEADER: " ".join(map(str, list(readers)[:READERS_MAX])), "Cache-Control": "private"}
 
@@ -271,13 +272,13 @@ class Routes:
         """The headers and the body. The body omits a blob that becomes readable after the headers are made."""
         node, models, key = self._node, self._node.found, _asker(self._node, request)
         recorded, found = node.known(oids)
-        allowed = set(node.readable(key, recorded | found))
+        allowed = set(node.access.readable(key, recorded | found))
         # A client would take the blobs for missing, and ask for them one by one.
         if outages() and allowed and all(map(node.store.hangs, allowed)):
             raise MountHangError("these files are on a disk that does not answer")
 
         def readable(some: Sequence[Oid]) -> list[Oid]:
-            return node.readable(key, [oid for oid in some if oid in allowed])
+            return node.access.readable(key, [oid for oid in some if oid in allowed])
 
         def read_found(oid: Oid) -> bytes | None:
             return models.read(oid, bytes_max=BULK_BYTES_MAX) if models and oid in found else None

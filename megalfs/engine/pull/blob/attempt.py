@@ -46,6 +46,7 @@ from megalfs.engine.writing.reuse import ReusePlan, copy, plan
 from megalfs.errors import BusyError, MegalfsError
 
 if TYPE_CHECKING:
+    from megalfs.engine.node.access import Arrival
     from megalfs.engine.node.node import PeerNode
 
 log = logging.getLogger(__name__)
@@ -151,6 +152,7 @@ class Attempt:
         partial: Partial,
         *,
         is_shared: bool,
+        arrival: Arrival,
         callers: Collection[bytes] = (),
         changed: Callable[[], None],
         came: Callable[[], None] = lambda: None,
@@ -175,6 +177,7 @@ class Attempt:
         self.source = OpenBlob(os.dup(partial.fd), manifest.oid, partial.target)
         self.exchanged: list[HostPort] = []  # peers of this swarm, from peer exchange
         self._dials: dict[HostPort, _Dial] = {}
+        self._arrival = arrival
         self._check: SourceCheck | None = None
         self._hopeful: set[int] = set()  # sessions whose check is running or has passed
         self._answers = Tasks()  # to uninvited peers
@@ -229,7 +232,7 @@ class Attempt:
         if self.prover is not None:
             self.prover.start()
         if isinstance(self.manifest, Growing):
-            self._check = await self._stop.run(SourceCheck, self._node, self.manifest.oid)
+            self._check = await self._stop.run(SourceCheck, self._node, self._arrival)
         kept, claimed, begun = self.partial.have.runs(), self.partial.candidates.runs(), self.partial.begun()
         wanted = Bitfield.full(self.manifest.chunk_count)
         for first, count in (*kept, *claimed):

@@ -18,6 +18,7 @@ from megalfs.engine.chunk.growing import Growing
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk.files import map_os_errors
 from megalfs.engine.net.tasks import to_the_end, wait_at_most
+from megalfs.engine.node.access import Arrival
 from megalfs.engine.protocol.bitfield import Bitfield
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.tally import Snapshot, Tally
@@ -87,9 +88,10 @@ class Pull:
         self._replaced: set[ManifestId] = set()  # those of `unchecked` that another manifest has followed
         self._node = node
         self._wake = asyncio.Event()
-        self._sources = BlobSources(node, request, self._wake.set)
+        self.arrival = Arrival(node.access, node.store, request.oid, request.target, request.reasons)
+        self._sources = BlobSources(node, request, self._wake.set, self.arrival.narrow)
         self._manifests = Manifests(node, request, self._sources)
-        self._file = Placement(node, request, self._manifests.refuted, named)
+        self._file = Placement(node, request, self.arrival, self._manifests.refuted, named)
         self._attempt: Attempt | None = None
         self._plain: PlainPull | None = None
         self._tally = Tally()  # of attempts that have ended
@@ -202,9 +204,12 @@ class Pull:
 
     async def _close(self) -> None:
         self._file.stop.set()
-        await self._sources.close()
-        if self._file.is_open:
-            await self._file.stop.run(self._file.close)
+        try:
+            await self._sources.close()
+            if self._file.is_open:
+                await self._file.stop.run(self._file.close)
+        finally:
+            self.arrival.end()
         self.bytes_kept = self._file.bytes_kept
 
     def _view(self, *, local: Candidate | None = None, offered_at: float | None = None) -> plan.PullView:
@@ -262,7 +267,7 @@ class Pull:
         manifest = await manifests.load(candidate)
         if manifest is None:
             return False
-        await self._sources.inherit_readers(manifest)
+        await self._sources.adopt_lists(manifest)
         async with self._node.swarms.turn(manifest.id):
             outcome = await self._attempt_manifest(candidate, manifest)
         if outcome is Outcome.REFUTED and isinstance(manifest, Growing):
@@ -286,6 +291,7 @@ class Pull:
             manifest,
             partial,
             is_shared=self.request.is_shared,
+            arrival=self.arrival,
             callers=self._sources.callers,
             changed=self._wake.set,
             came=self.came.set,
@@ -438,7 +444,7 @@ class Pull:
             patient_until=self._sources.started_at + self.request.wait_peers_s,
             # The client waits and retries, which restarts the swarm. With streams, each node would take a copy.
             may_pause=not (self.is_read and self._manifests.has_starved),
-            restricted=lambda keys: self._node.inherit_readers(map(NodeKey.parse, keys), self.request.oid),
+            restricted=lambda keys: self.arrival.narrow(map(NodeKey.parse, keys)),
         )
         try:
             await self._run_until_offered(plain, sources)

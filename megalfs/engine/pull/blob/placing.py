@@ -25,12 +25,14 @@ from megalfs.engine.pull.blob.attempt import Attempt
 from megalfs.engine.pull.blob.growing_prover import GrowingProver
 from megalfs.engine.pull.blob.stream import PlainPull
 from megalfs.engine.pull.request import PullRequest
+from megalfs.engine.store.blob_access import exactly
 from megalfs.engine.store.path_marks import mark_pulled, note_found, unmark_pulled
 from megalfs.engine.store.verify import stamp_holding
 from megalfs.engine.writing.partial import Partial
 from megalfs.errors import PolicyError
 
 if TYPE_CHECKING:
+    from megalfs.engine.node.access import Arrival
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.protocol.signing import ManifestSignature
 
@@ -44,9 +46,15 @@ class Placement:
     """
 
     def __init__(
-        self, node: PeerNode, request: PullRequest, refuted: Set[ManifestId], named: Callable[[], None]
+        self,
+        node: PeerNode,
+        request: PullRequest,
+        arrival: Arrival,
+        refuted: Set[ManifestId],
+        named: Callable[[], None],
     ) -> None:
         self._named = named
+        self._arrival = arrival
         self._node = node
         self._request = request
         self._refuted = refuted
@@ -75,6 +83,7 @@ class Placement:
 
     def _open_partial(self, manifest: Manifest | None) -> Partial:
         request = self._request
+        self._arrival.begin()
         partial = Partial.create_or_resume(
             request.target,
             manifest,
@@ -107,6 +116,7 @@ class Placement:
 
     def commit(self, attempt: Attempt, signatures: Sequence[ManifestSignature]) -> None:
         """Renames and records the file of a proven attempt."""
+        reasons = self._arrival.settle()
         with attempt.source.reading() as fd:
             stamp = self._give_name(attempt.partial, fd)
         store, target = self._node.store, self._recorded_path()
@@ -114,19 +124,22 @@ class Placement:
         attempt.source.settle(stamp if own.ino == stamp.ino else own)
         if isinstance(attempt.prover, GrowingProver):
             assert attempt.prover.computed is not None
-            store.adopt(target, attempt.prover.computed, stamp=stamp, is_computed=True)
+            store.adopt(target, attempt.prover.computed, reasons, stamp=stamp, is_computed=True)
         else:
-            store.adopt(target, attempt.manifest, stamp=stamp, signatures=signatures)
+            store.adopt(target, attempt.manifest, reasons, stamp=stamp, signatures=signatures)
         self._unmark()
         self.partial = None
 
     def commit_plain(self, plain: PlainPull) -> None:
         """Renames and records the file of a proven stream."""
         request = self._request
+        why = exactly(self._arrival.settle())
         self._give_name(plain.partial)
         among_other_pulls(
             request.target,
-            lambda: list(publish_many(self._node.store, [self._recorded_path()], progress=self.stop.go_on)),
+            lambda: list(
+                publish_many(self._node.store, [self._recorded_path()], progress=self.stop.go_on, why=why)
+            ),
         )
         self._unmark()
         self._is_done = True
@@ -142,6 +155,7 @@ class Placement:
         return among_other_pulls(target, lambda: self._rename(partial, fds))
 
     def _unmark(self) -> None:
+        self._arrival.forget_lists()
         if is_in_cache(self._request.target):
             unmark_pulled(self._node.store.root, self._request.target)
 
@@ -202,6 +216,8 @@ class Placement:
         self.close_plain()
         if self.partial is not None:
             self._put_away(self.partial)
+        if not self.bytes_kept and not os.path.lexists(self._request.target):
+            self._arrival.forget_lists()
 
     def _put_away(self, partial: Partial) -> None:
         """Closes a partial, unless it became the file. Deletes it if a later pull could not use it."""

@@ -14,8 +14,8 @@ from megalfs.engine.swarm.questions import Held, WantedBlob
 from megalfs.errors import MegalfsError
 
 if TYPE_CHECKING:
-    from megalfs.engine.formats.ids import Oid
     from megalfs.engine.net.peer.session import Session
+    from megalfs.engine.node.access import Arrival
     from megalfs.engine.node.node import PeerNode
 
 log = logging.getLogger(__name__)
@@ -24,18 +24,13 @@ log = logging.getLogger(__name__)
 class SourceCheck:
     """Compares each source's list with our list at the start of the attempt, on which our peers rely."""
 
-    def __init__(self, node: PeerNode, oid: Oid) -> None:
+    def __init__(self, node: PeerNode, arrival: Arrival) -> None:
         """Blocks."""
         self._node = node
-        self._oid = oid
-        self._readers = node.readers_of(oid)
-        self._is_local = self._readers is not None and node.repos.access.is_local(oid)
-
-    @property
-    def is_needed(self) -> bool:
-        """False if this node knows by itself that the file is gated or public."""
-        found = self._node.found
-        return not (self._is_local or (found is not None and found.is_public(self._oid)))
+        self._oid = arrival.oid
+        self._readers = node.access.readers_of(arrival.oid)
+        self.is_needed = not any(each.kind in {"hub", "gated"} for each in arrival.reasons())
+        """False if the Hub has told this node that the file is gated or public."""
 
     async def accepts(self, session: Session) -> bool:
         """Whether a peer has pieces, and grants them to all readers of our copy."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from typing import TYPE_CHECKING
 
 from megalfs.engine.chunk.manifest import Manifest
@@ -46,7 +46,15 @@ class BlobSources:
         size: from the request, or else from an origin.
     """
 
-    def __init__(self, node: PeerNode, request: PullRequest, changed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        node: PeerNode,
+        request: PullRequest,
+        changed: Callable[[], None],
+        narrow: Callable[[Collection[NodeKey]], None] = lambda _: None,
+    ) -> None:
+        """`narrow` takes the access list of a peer, and may block."""
+        self._narrow = narrow
         self._node = node
         self._request = request
         self._changed = changed
@@ -207,10 +215,10 @@ class BlobSources:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, TRACKER_INTERVAL_S_MAX)
 
-    async def inherit_readers(self, manifest: Manifest) -> None:
+    async def adopt_lists(self, manifest: Manifest) -> None:
         """Adopts the access lists of a manifest's peers. A stranger's earlier offer makes `_restricted` skip them."""
         for readers in await self.offers.access_lists(manifest):
-            await asyncio.to_thread(self._node.inherit_readers, readers, self._request.oid)
+            await asyncio.to_thread(self._narrow, readers)
 
     async def _restricted(self, peer: HostPort, readers: Sequence[NodeKey]) -> None:
         """Adopts a peer's access list for the blob.
@@ -218,4 +226,4 @@ class BlobSources:
         If other peers offer the blob, only a named peer may restrict it. Otherwise any peer could stop a swarm.
         """
         if peer in self._request.sources.peers or not self.offers.offers():
-            await asyncio.to_thread(self._node.inherit_readers, readers, self._request.oid)
+            await asyncio.to_thread(self._narrow, readers)

@@ -13,11 +13,11 @@ import logging
 import math
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,8 +28,8 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.threads import in_daemon_thread, wait_for_loop
 from megalfs.engine.net.web.bulk import BULK_PATH, BulkConnection
 from megalfs.engine.net.web.http import BYTES_PER_S_MIN, TIMEOUT_S
+from megalfs.engine.node.access import parse_readers
 from megalfs.engine.protocol.bulk import ANSWER_BYTES_MAX, BULK_BYTES_MAX, BulkPlan
-from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.pull.blob.offers import node_url
 from megalfs.engine.pull.small.leechers import Leechers
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from megalfs.engine.disk.target import Directory
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.store.blobs import HashedFile
+    from megalfs.engine.store.reasons import Reasons
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +71,7 @@ class BulkTarget(Struct, frozen=True):
     """
 
     path: Path
+    reasons: Reasons  # as in `PullRequest`
     is_executable: bool
     below: Directory | None
     may_replace: Callable[[], bool]
@@ -115,7 +117,8 @@ class BulkPull:
         self.plan = BulkPlan(sizes, peers[:CONNECTIONS_MAX])
         self.changed = threading.Condition()
         self._ready: list[tuple[Oid, bytes, HostPort]] = []
-        self._private: dict[frozenset[NodeKey], list[Oid]] = {}  # ready blobs by their readers
+        self._lists: dict[Oid, frozenset[str]] = {}  # of the ready blobs that are private
+        self._notes: list[Path] = []  # the lists of the files that have no record yet
         self._ready_bytes = 0
         self._ready_at = 0.0  # of the first ready blob
         self.stop = threading.Event()
@@ -317,7 +320,7 @@ class BulkPull:
         """Queues a blob for the writer. False if it is missing, or has a size that the ordinary pull must explain."""
         if content is None or len(content) != self.sizes[oid]:
             return False
-        keys = _parsed(tuple(readers))
+        keys = parse_readers(tuple(readers))
         with self.changed:
             while self._is_queue_full() and not self.stop.is_set():
                 self.changed.wait()
@@ -328,7 +331,7 @@ class BulkPull:
             if not self._ready:
                 self._ready_at = now
             if keys:
-                self._private.setdefault(keys, []).append(oid)
+                self._lists[oid] = keys
             self._ready.append((oid, content, peer))
             self._ready_bytes += len(content)
             if self.plan.is_done or (not was_worth_writing and self._is_worth_writing()):
@@ -363,17 +366,25 @@ class BulkPull:
 
     def _write(self, group: Sequence[tuple[Oid, bytes, HostPort]]) -> list[HashedFile]:
         with self.changed:
-            private, self._private = self._private, {}
-        for readers, oids in private.items():  # each call waits for the disk
-            self.node.inherit_readers(readers, *oids)
-        files, targets = [], []
+            lists = {oid: self._lists.pop(oid) for oid, _, _ in group if oid in self._lists}
+        asked, blobs, targets, private = [], [], [], defaultdict(list)
         for oid, content, peer in group:
             for index, target in enumerate(self._targets_of(oid)):
-                files.append(
-                    NewFile(target.path, oid, content, target.is_executable, target.may_replace, target.below)
-                )
+                asked.append((oid, target.reasons, keys := lists.get(oid)))
+                blobs.append((oid, content))
+                if keys is not None:
+                    private[keys].append((oid, target.path.absolute()))
                 targets.append((target, "" if index else self._name_of(peer)))
             self.node.swarms.totals.bytes_received += len(content)
+        self._notes += [self.node.store.access.notes.put(keys, each) for keys, each in private.items()]
+        files = [
+            NewFile(
+                target.path, oid, content, reasons, target.is_executable, target.may_replace, target.below
+            )
+            for (target, _), (oid, content), reasons in zip(
+                targets, blobs, self.node.access.for_all(asked), strict=True
+            )
+        ]
         durable = self.node.settings.durable and not self._names_first
         named, errors = write_group(self.node.store, files, durable=durable)
         for target, name in targets:
@@ -386,8 +397,12 @@ class BulkPull:
 
     def _record(self, named: list[HashedFile]) -> None:
         """Adds written files to the index, and clears the list."""
-        record_or_warn(self.node, named, syncs=self.node.settings.durable and self._names_first)
+        if record_or_warn(self.node, named, syncs=self.node.settings.durable and self._names_first):
+            for note in self._notes:
+                with suppress(OSError):
+                    note.unlink()
         named.clear()
+        self._notes.clear()
 
     def _fail_rest(self, error: SpaceError) -> None:
         """Fails all remaining files because the disk is full. No other source needs to be asked."""
@@ -397,14 +412,11 @@ class BulkPull:
         self.plan.leftover.clear()
 
 
-@lru_cache(maxsize=8)
-def _parsed(readers: tuple[str, ...]) -> frozenset[NodeKey]:
-    return frozenset(map(NodeKey.parse, readers))
-
-
-def record_or_warn(node: PeerNode, named: Sequence[HashedFile], *, syncs: bool) -> None:
-    """As `record_group`, but a failure is only logged, since the files are there."""
+def record_or_warn(node: PeerNode, named: Sequence[HashedFile], *, syncs: bool) -> bool:
+    """As `record_group`, but a failure only gives a warning and False, since the files are there."""
     try:
         record_group(node.store, named, syncs=syncs)
     except MegalfsError as error:
         log.warning("%d small files were written, but are not served: %s", len(named), error)
+        return False
+    return True

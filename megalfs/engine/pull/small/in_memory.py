@@ -19,7 +19,7 @@ from megalfs.engine.net.tasks import Tasks, wait_at_most
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.net.web.bulk import BULK_PATH, BulkConnection
 from megalfs.engine.net.web.upstream import Upstream
-from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.node.access import parse_readers
 from megalfs.engine.protocol.tally import Fetched, Tally
 from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.pull.blob.offers import node_url
@@ -129,14 +129,11 @@ class MemoryPull:
         if content is None:
             return None
         self._last[request.is_secret] = peer
-        return Fetched(content, str(peer), is_origin=False)
+        return Fetched(content, str(peer), is_origin=False, readers=parse_readers(tuple(connection.readers)))
 
     def _read_peer(self, connection: BulkConnection, request: PullRequest) -> bytes | None:
         assert request.size is not None
-        content = connection.get(request.oid, request.size)
-        if content is not None and connection.readers:
-            self._node.inherit_readers(map(NodeKey.parse, connection.readers), request.oid)
-        return content
+        return connection.get(request.oid, request.size)
 
     async def _from_origin(self, request: PullRequest) -> Fetched:
         assert request.size is not None

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.pull.job import Job
     from megalfs.engine.store.blobs import HashedFile, Store
+    from megalfs.engine.store.reasons import Reasons
 
 TRANSACTION_S_MAX = 1.0  # other writers wait meanwhile
 
@@ -28,7 +29,9 @@ TRANSACTION_S_MAX = 1.0  # other writers wait meanwhile
 class LocalGroup:
     """One group of jobs. Methods block."""
 
-    def __init__(self, store: Store, *, durable: bool) -> None:
+    def __init__(
+        self, store: Store, copy_reasons: Callable[[Sequence[Job]], list[Reasons]], *, durable: bool
+    ) -> None:
         self.linked_into: set[Path] = set()  # directories with names that are not synced yet
         self.absent: set[Oid] = set()  # blobs that were looked for on this disk in vain
         self.unknown: set[Oid] = set()  # blobs of a single job that the index lacks
@@ -37,8 +40,11 @@ class LocalGroup:
         self._unread: dict[Oid, None] = {}  # in the order of the jobs
         self._read: dict[Oid, ReadFile] = {}
         self._store = store
+        self._copy_reasons = copy_reasons
+        self._reasons: dict[Job, Reasons] = {}
         self._durable = durable
         self._copies: dict[Job, NewFile] = {}
+        self._jobs: Sequence[Job] = ()
 
     def run(self, jobs: Sequence[Job], settle: Callable[[Job, LocalGroup | None], bool]) -> list[Job]:
         """Calls `settle` for each job in few transactions, then writes the copies. Returns the jobs that are left."""
@@ -46,6 +52,10 @@ class LocalGroup:
         counts = Counter(job.wanted.oid for job in jobs)
         self.unknown = self._store.index.unknown(oid for oid, count in counts.items() if count == 1)
         self._unread = dict.fromkeys(oid for oid in counts if oid not in self.unknown)
+        held = {oid for oid, _ in self._store.index.places_of(self._unread)}
+        known = [job for job in jobs if job.wanted.oid in held]
+        self._reasons = dict(zip(known, self._copy_reasons(known), strict=True))
+        self._jobs = jobs
         while waiting:
             with self._store.index.change():
                 commit_at = time.monotonic() + TRANSACTION_S_MAX
@@ -66,6 +76,13 @@ class LocalGroup:
             elif not settle(job, None):  # another pull may have just created the target
                 left.append(job)
         return left
+
+    def reasons_of(self, job: Job) -> Reasons:
+        """The reasons of a copy. Those of equal files are chosen together, once their blob is recorded."""
+        if job not in self._reasons:
+            equal = [each for each in self._jobs if each.wanted.oid == job.wanted.oid]
+            self._reasons.update(zip(equal, self._copy_reasons(equal), strict=True))
+        return self._reasons[job]
 
     def copy(self, job: Job) -> bool:
         """Reads a file of a tree for copying. False for a larger one, which may get a reflink, or a damaged one."""
@@ -96,7 +113,14 @@ class LocalGroup:
         if len(content) != job.wanted.size:  # the tree is wrong, which the single job reports
             return False
         self._copies[job] = NewFile(
-            job.target, job.wanted.oid, content, job.is_executable is True, lambda: False, job.below, source
+            job.target,
+            job.wanted.oid,
+            content,
+            self.reasons_of(job),
+            job.is_executable is True,
+            lambda: False,
+            job.below,
+            source,
         )
         return True
 

@@ -83,7 +83,7 @@ class SmallJobs:
         """Finishes the jobs whose blobs are on this disk, and returns the others."""
         left: list[Job] = []
         for batch in batches(jobs, lambda job: job.wanted.oid):
-            local = LocalGroup(self._node.store, durable=self._node.settings.durable)
+            local = LocalGroup(self._node.store, self._disk.copy_reasons, durable=self._node.settings.durable)
             left += await self._disk.stop.run(local.run, batch, self._disk.settle)
         return left
 
@@ -132,16 +132,18 @@ class SmallJobs:
 
     def _write(self, group: Sequence[tuple[Job, Fetched]]) -> None:
         """Writes and records files. The job of a file that fails stays open. Blocks."""
+        asked = [(job.wanted.oid, self._disk.wanted_reasons(job.wanted), each.readers) for job, each in group]
         files = [
             NewFile(
                 job.target,
                 job.wanted.oid,
                 fetched.content,
+                reasons,
                 job.is_executable is True,
                 lambda: False,
                 job.below,
             )
-            for job, fetched in group
+            for (job, fetched), reasons in zip(group, self._node.access.for_all(asked), strict=True)
         ]
         named, errors = write_group(self._node.store, files, durable=self._node.settings.durable)
         record_or_warn(self._node, named, syncs=False)
@@ -201,7 +203,12 @@ class SmallJobs:
         def target(job: Job) -> BulkTarget:
             may_replace = partial(self._may_replace, job)
             return BulkTarget(
-                job.target, job.is_executable is True, job.below, may_replace, partial(_done, job)
+                job.target,
+                self._disk.wanted_reasons(job.wanted),
+                job.is_executable is True,
+                job.below,
+                may_replace,
+                partial(_done, job),
             )
 
         return lambda oid: list(map(target, by_oid[oid]))

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from megalfs.engine.protocol.signing import ManifestSignature
+    from megalfs.engine.store.reasons import Reasons
     from megalfs.git.lfs.objects import Intake
 
 BLOCK_BYTES = 1 << 20
@@ -38,7 +39,7 @@ class Body(Protocol):
         """The next bytes; empty at the end."""
 
 
-async def receive(content: Body, oid: Oid, intake: Intake, *, size: int | None) -> None:
+async def receive(content: Body, oid: Oid, intake: Intake, reasons: Reasons, *, size: int | None) -> None:
     """Stores a body as an object. The file gets the object's name only after its SHA-256 is verified.
 
     Raises:
@@ -52,7 +53,7 @@ async def receive(content: Body, oid: Oid, intake: Intake, *, size: int | None) 
         found, size = await _write(content, fd, size)
         if found != oid:
             raise IntegrityError(f"the upload has the SHA-256 {found}, not {oid}")
-        await intake.take_in(path, oid, size=size)
+        await intake.take_in(path, oid, reasons, size=size)
     except (TimeoutError, ConnectionError) as error:
         raise IntegrityError(f"the upload of {oid} was interrupted") from error
     finally:

@@ -359,8 +359,13 @@ class LfsServer:
         self._writer(request)
         oid = Oid.parse(request.match_info["oid"])
         repo = await for_asker(self._shared.named, request.match_info["repo"])
-        async with self._shared.coming(repo, oid):
-            await receive(Body.of_user(request), oid, self._intake, size=request.content_length)
+        await receive(
+            Body.of_user(request),
+            oid,
+            self._intake,
+            self._shared.for_upload(repo),
+            size=request.content_length,
+        )
         await self._arrived(request, repo, oid)
         return _json({})
 
@@ -380,20 +385,25 @@ class LfsServer:
         self._writer(request)
         manifest, signatures, caller = await read_offer(request)
         may_read = self._may_read(request)
-        if not await for_asker(may_read, manifest.oid):  # the pull would run with our own rights
+        node = self._node
+        key = node.key.public if node.guard.is_local(request) else node.guard.key_of(request)
+        if not await for_asker(
+            node.access.may_know, key, manifest.oid
+        ):  # the pull would run with our own rights
             raise NotFoundError(f"no blob {manifest.oid} here")
         repo = await for_asker(self._shared.named, request.match_info["repo"])
 
         async def replies() -> AsyncGenerator[dict[str, object], None]:
-            async with aclosing(self._downloads.fetch(manifest, signatures, caller=caller)) as progress:
+            async with aclosing(
+                self._downloads.fetch(manifest, signatures, self._shared.for_upload(repo), caller=caller)
+            ) as progress:
                 async for reply in progress:
                     # A private object may have come from another peer, so the client must not pass it on.
                     if reply.get("done") and await for_asker(may_read, manifest.oid):
                         await self._arrived(request, repo, manifest.oid)
                     yield reply
 
-        async with self._shared.coming(repo, manifest.oid):
-            return await respond(request, replies())
+        return await respond(request, replies())
 
     async def _verify(self, request: web.Request) -> web.Response:
         self._check_reader(request)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.errors import MegalfsError
 from megalfs.git.lfs.objects import object_path, storage_of
-from megalfs.git.lfs.shared_objects import expect_from
+from megalfs.git.lfs.shared_objects import reasons_in
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -40,12 +40,12 @@ class RemoteDirectories:
             return []
         first, path = next(iter(paths.items()))
         with suppress(MegalfsError):
-            await self._remotes.expect(transfer, list(paths))
-            await asyncio.to_thread(expect_from, path.parents[3], self._store, list(paths))
+            usual = await self._remotes.reasons_for(transfer, list(paths))
+            reasons = await asyncio.to_thread(reasons_in, path.parents[3], self._store, list(paths), usual)
             if len(paths) == 1:
-                await self._intake.take_in(path, first, size=sizes[first])
+                await self._intake.take_in(path, first, reasons[first], size=sizes[first])
                 return [first]
-            errors = await self._intake.take_all(paths)
+            errors = await self._intake.take_all(paths, reasons)
             return [oid for oid in paths if oid not in errors]
         return []
 

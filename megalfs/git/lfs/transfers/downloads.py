@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from megalfs.engine.chunk.manifest import Manifest
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.protocol.signing import ManifestSignature
+    from megalfs.engine.store.reasons import Reasons
     from megalfs.git.lfs.client.client import LfsClient
     from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.objects import Intake, Objects
     from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.git.repos.core.repoid import RepoId
 
 log = logging.getLogger(__name__)
 
@@ -144,12 +144,12 @@ class Downloads:
         has_others = reported or transfer.action or self._node.settings.origins or oid in self._running
         if has_others or not remotes.servers or await is_at_peer(self._node, remotes.sources, oid):
             return None
-        await self._remotes.expect(transfer, [oid])
+        reasons = await self._remotes.reasons_for(transfer, [oid])
         target = self._objects.target(oid, storage)
         is_last = transfer.directory(is_push=False) is None
         # `fetch` returns the objects that did not arrive.
         if await self._whole.fetch(
-            remotes.servers, {oid: transfer.size}, target.parent, is_last_source=is_last
+            remotes.servers, {oid: transfer.size}, target.parent, reasons, is_last_source=is_last
         ):
             return None
         self._trackers.holds(transfer, remotes)
@@ -174,20 +174,24 @@ class Downloads:
             except MegalfsError:  # the pull's error describes this server
                 continue
             if found is not None:
-                await self._remotes.expect(transfer, [transfer.oid])
-                await self._intake.take_in(Path(found), transfer.oid, size=transfer.size)
+                reasons = await self._remotes.reasons_for(transfer, [transfer.oid])
+                await self._intake.take_in(Path(found), transfer.oid, reasons, size=transfer.size)
                 await asyncio.to_thread(Path(found).unlink)  # git-lfs would have moved it
                 return True
         return False
 
-    async def hold(self, transfer: Transfer) -> None:
-        """Pulls an object into the node's own directory, unless it is there. Raises as `run` does."""
+    async def hold(self, transfer: Transfer, reasons: Reasons | None = None) -> None:
+        """Pulls an object into the node's own directory, unless it is there. Raises as `run` does.
+
+        Args:
+            reasons: instead of those of the transfer's repository.
+        """
         if not await asyncio.to_thread(self._objects.keep, transfer.oid, may_copy=True):
-            async for _ in self._pull(transfer):
+            async for _ in self._pull(transfer, reasons):
                 pass
 
     async def fetch(
-        self, manifest: Manifest, signatures: Sequence[ManifestSignature], *, caller: bytes
+        self, manifest: Manifest, signatures: Sequence[ManifestSignature], reasons: Reasons, *, caller: bytes
     ) -> AsyncGenerator[dict[str, object], None]:
         """Pulls an object into the node's own directory, from a peer that dialled us.
 
@@ -198,7 +202,7 @@ class Downloads:
         """
         oid = manifest.oid
         if not await asyncio.to_thread(self._objects.keep, oid, may_copy=True):
-            running = await self._joinable(oid) or self._start(self._request(oid, manifest.size))
+            running = await self._joinable(oid) or self._start(self._request(oid, manifest.size, reasons))
             running.pull.offer(manifest, signatures, caller=caller)
             async for count in self._wait(running):
                 yield {"bytes": count}
@@ -227,9 +231,9 @@ class Downloads:
         self._is_closing.set()
         await self._syncing.join()
 
-    async def _pull(self, transfer: Transfer) -> AsyncGenerator[int, None]:
+    async def _pull(self, transfer: Transfer, reasons: Reasons | None = None) -> AsyncGenerator[int, None]:
         """Joins or starts the pull of an object, and yields its progress until it ends."""
-        running = await self._joinable(transfer.oid) or await self._begin(transfer)
+        running = await self._joinable(transfer.oid) or await self._begin(transfer, reasons)
         async for count in self._wait(running):
             yield count
 
@@ -252,7 +256,7 @@ class Downloads:
             if not running.waiters:
                 running.task.cancel()
 
-    async def _begin(self, transfer: Transfer) -> _Running:
+    async def _begin(self, transfer: Transfer, reasons: Reasons | None) -> _Running:
         reported = await self._remotes.holders(transfer.remote_url(is_push=False), transfer.oid)
         remotes = await asyncio.to_thread(transfer.remotes, self._node.settings, reported)
         sources = remotes.sources | Sources(origins=self._node.settings.origins)
@@ -264,11 +268,11 @@ class Downloads:
         uses_lan = remotes.is_empty and self._node.settings.discover and not transfer.action
         if uses_lan:
             await self._node.neighbours.browse(self._node.host)
-        repo = await self._remotes.expect(transfer, [transfer.oid])
+        reasons = reasons or await self._remotes.reasons_for(transfer, [transfer.oid])
         if (other := await self._joinable(transfer.oid)) is not None:
             return other
         request = replace(
-            self._request(transfer.oid, transfer.size),
+            self._request(transfer.oid, transfer.size, reasons),
             target=self._objects.target(transfer.oid, transfer.storage),
             sources=sources,
             located=located,
@@ -277,7 +281,7 @@ class Downloads:
             syncs=transfer.size < LATE_BYTES_MIN,
             wait_peers_s=self._wait_peers_s(transfer, is_alone=remotes.is_empty and not uses_lan),
         )
-        return self._start(request, remotes, troubles, repo)
+        return self._start(request, remotes, troubles)
 
     def _wait_peers_s(self, transfer: Transfer, *, is_alone: bool) -> float:
         """How long to wait for peers: git-lfs asks for a few objects at a time, and one wait is enough for all."""
@@ -288,7 +292,7 @@ class Downloads:
         # All known peers have already answered a bulk request for the commit's small objects.
         return WAIT_NO_SOURCE_S if transfer.size <= BULK_BYTES_MAX else WAIT_AGAIN_S
 
-    def _request(self, oid: Oid, size: int) -> PullRequest:
+    def _request(self, oid: Oid, size: int, reasons: Reasons) -> PullRequest:
         """What every pull for git-lfs has in common."""
         return PullRequest(
             oid=oid,
@@ -297,6 +301,7 @@ class Downloads:
             size=size,
             may_replace=lambda: True,  # the directory is ours, and its files are named by their hash
             wait_peers_s=WAIT_PEERS_S,
+            reasons=reasons,
         )
 
     def _start(
@@ -304,26 +309,20 @@ class Downloads:
         request: PullRequest,
         remotes: LfsServers | None = None,
         troubles: Sequence[str] = (),
-        repo: RepoId | None = None,
     ) -> _Running:
         pull = Pull(self._node, request)
-        task = asyncio.create_task(self._run(pull, remotes, troubles, repo))
+        task = asyncio.create_task(self._run(pull, remotes, troubles))
         running = self._running[request.oid] = _Running(task, pull)
         # A task that is cancelled before its first step runs no `finally`.
         task.add_done_callback(lambda _: self._running.pop(request.oid))
         return running
 
-    async def _run(
-        self, pull: Pull, remotes: LfsServers | None, troubles: Sequence[str], repo: RepoId | None
-    ) -> None:
-        oid = pull.request.oid
+    async def _run(self, pull: Pull, remotes: LfsServers | None, troubles: Sequence[str]) -> None:
         try:
             async with self._slots:
                 await self._pull_and_sync(pull)
             self._node.announcer.wake()
         except MegalfsError as error:
-            if repo is not None:
-                await self._remotes.expect_no_more(repo, oid)
             raise (_explained(error, remotes, troubles) if remotes else error) from error
 
     async def _pull_and_sync(self, pull: Pull) -> None:

@@ -283,12 +283,14 @@ class SmallObjects:
             run.peers_until = now + PEERS_S
         if not group or not run.peers:
             return
-        await self._remotes.expect(transfer, list(group))
+        reasons = await self._remotes.reasons_for(transfer, list(group))
 
         directory = self._objects.target(transfer.oid, transfer.storage).parent
 
         def targets_of(oid: Oid) -> list[BulkTarget]:
-            return [BulkTarget(directory / str(oid), False, None, lambda: True, partial(arrived, oid))]
+            return [
+                BulkTarget(directory / str(oid), reasons, False, None, lambda: True, partial(arrived, oid))
+            ]
 
         try:
             await BulkPull(
@@ -308,9 +310,9 @@ class SmallObjects:
         self, transfer: Transfer, remotes: LfsServers, group: dict[Oid, int], arrived: Callable[[Oid], None]
     ) -> None:
         """Gets the objects that no peer had from the repository's LFS servers."""
-        await self._remotes.expect(transfer, list(group))
+        reasons = await self._remotes.reasons_for(transfer, list(group))
         directory = self._objects.target(transfer.oid, transfer.storage).parent
-        await self._whole.fetch(remotes.servers, group, directory, arrived)
+        await self._whole.fetch(remotes.servers, group, directory, reasons, arrived)
 
     async def _take_ahead(
         self, run: _Run, transfer: Transfer, remotes: LfsServers, bring: Callable[[Oid], None]
@@ -324,9 +326,10 @@ class SmallObjects:
                 # An import would claim these, though the push may not send them.
                 skipped = await asyncio.to_thread(self._objects.of_copies, group)
                 paths = {oid: object_path(transfer.storage, oid) for oid in group if oid not in skipped}
-                await self._remotes.expect(transfer, group)
+                reasons = await self._remotes.reasons_for(transfer, group)
                 errors = await self._intake.take_all(
-                    {oid: path for oid, path in paths.items() if path.is_file()}
+                    {oid: path for oid, path in paths.items() if path.is_file()},
+                    dict.fromkeys(group, reasons),
                 )
                 await asyncio.to_thread(list, map(bring, group))
                 self._trackers.holds(transfer, remotes, group)

@@ -196,9 +196,9 @@ class LfsUploads:
             await self._store_group(push, transfer)
             if transfer.oid in push.stored:
                 return
-        await self._remotes.expect(transfer, [transfer.oid])
+        reasons = await self._remotes.reasons_for(transfer, [transfer.oid])
         async with self._locks[transfer.oid.raw[0] % LOCKS]:
-            await self._intake.take_in(path, transfer.oid, size=transfer.size, progress=reached.hash)
+            await self._intake.take_in(path, transfer.oid, reasons, size=transfer.size, progress=reached.hash)
         self._trackers.holds(transfer, push.remotes)
 
     async def _store_group(self, push: _Push, transfer: Transfer) -> None:
@@ -215,8 +215,10 @@ class LfsUploads:
             group = list(dict.fromkeys((transfer.oid, *islice(push.unstored, GROUP_FILES - 1))))
             for oid in group:
                 del push.unstored[oid]
-            await self._remotes.expect(transfer, group)
-            errors = await self._intake.take_all({oid: object_path(transfer.storage, oid) for oid in group})
+            reasons = await self._remotes.reasons_for(transfer, group)
+            errors = await self._intake.take_all(
+                {oid: object_path(transfer.storage, oid) for oid in group}, dict.fromkeys(group, reasons)
+            )
             stored = set(group) - errors.keys()
             push.stored |= stored
             self._trackers.holds(transfer, push.remotes, stored)

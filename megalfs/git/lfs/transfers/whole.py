@@ -28,16 +28,19 @@ from megalfs.engine.protocol.link import S3_SCHEME
 from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.publish.ingest import publish, publish_many
 from megalfs.engine.pull.small.in_memory import WriteQueue
+from megalfs.engine.store.blob_access import given
 from megalfs.errors import BusyError, IntegrityError, MegalfsError
 from megalfs.git.lfs.client.origins import OverdueServers
 from megalfs.git.lfs.git_user import git_user
-from megalfs.git.lfs.objects import INCOMING_SUFFIX
+from megalfs.git.lfs.objects import INCOMING_SUFFIX, named_by_oid
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
 
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.store.blob_access import BlobAccess
+    from megalfs.engine.store.reasons import Reasons
     from megalfs.git.lfs.client.client import LfsClient
     from megalfs.git.lfs.client.short_gets import ShortGets
     from megalfs.git.lfs.transfer import Action
@@ -63,6 +66,7 @@ class _Wanted(Struct, frozen=True):
     directory: str
     is_proven: bool
     server: str
+    reasons: Reasons
 
     @property
     def path(self) -> Path:
@@ -86,6 +90,7 @@ class WholeDownloads:
         servers: Sequence[str],
         sizes: Mapping[Oid, int],
         directory: Path,
+        reasons: Reasons,
         arrived: Callable[[Oid], None] = lambda _: None,
         *,
         is_last_source: bool = False,
@@ -112,7 +117,7 @@ class WholeDownloads:
                 if sizes[oid] > BULK_BYTES_MAX and action.href.endswith(f"/v1/file/{oid}"):
                     at_node.add(oid)  # a node has a manifest, so a pull from it can reuse local chunks
                 elif await self._get(
-                    _Wanted(oid, sizes[oid], str(directory), is_proven, server), action, short
+                    _Wanted(oid, sizes[oid], str(directory), is_proven, server, reasons), action, short
                 ):
                     del left[oid]
                     arrived(oid)
@@ -220,7 +225,8 @@ class WholeDownloads:
             _sync([each.path for each in written])
         singly = [each for each in written if not each.is_proven]
         try:
-            list(publish_many(self._node.store, [each.path for each in written if each.is_proven]))
+            why = named_by_oid({each.oid: each.reasons for each in written})
+            list(publish_many(self._node.store, [each.path for each in written if each.is_proven], why=why))
         except MegalfsError:
             singly = list(written)
         for each in singly:
@@ -229,15 +235,16 @@ class WholeDownloads:
     def _publish_one(self, wanted: _Wanted) -> None:
         """Records a file if it is the object, and else removes it. Raises BusyError if the index is busy."""
 
-        def check(found: Sequence[Oid]) -> None:
-            if list(found) != [wanted.oid]:
+        def check(access: BlobAccess, files: Sequence[tuple[str, Oid]]) -> list[Reasons]:
+            if [oid for _, oid in files] != [wanted.oid]:
                 self._were_wrong.add(wanted.oid)
                 wanted.path.unlink(missing_ok=True)
                 raise IntegrityError(f"the server sent data that does not match {wanted.oid}")
+            return given(wanted.reasons)(access, files)
 
         for _ in range(HASH_TRIES_MAX):
             try:
-                publish(self._node.store, wanted.path, coming=check)
+                publish(self._node.store, wanted.path, why=check)
             except ChangedError:
                 continue
             except BusyError:

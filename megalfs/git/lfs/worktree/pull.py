@@ -23,6 +23,7 @@ from megalfs.engine.net import reach
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.protocol.sources import Sources
 from megalfs.engine.protocol.tally import LOGIN_PHASE, Snapshot
+from megalfs.engine.store.reasons import NO_SHARE, PUBLIC, Reasons, decode_reasons
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.git.lfs.worktree.patterns import Filter
 
@@ -77,15 +78,16 @@ async def pull_targets(
         return await run(targets, options, on_done=on_done)
 
     def done(summary: PullSummary) -> None:
-        plan.settle(store)
+        plan.settle(store, reasons)
         plan.pull_extended(named)
         on_done(summary)
 
     named = options.sources
-    # This also restricts private files before they arrive.
-    reported = Sources(peers=await unless_stopped(stop, _reported_peers(store, plan)))
-    await asyncio.to_thread(plan.prepare, store, settings)
-    options = replace(options, sources=named | reported | plan.remotes.sources)
+    peers, reasons = await unless_stopped(stop, _ask_remote(store, plan))
+    reasons = await asyncio.to_thread(_reasons_of, store, plan, reasons)
+    reported, reasons = Sources(peers=peers), reasons if settings.share else reasons | NO_SHARE
+    await asyncio.to_thread(plan.prepare, store, settings, reasons)
+    options = replace(options, sources=named | reported | plan.remotes.sources, reasons=reasons)
     async with AsyncExitStack() as stack:
         if servers := plan.servers(named):
             from megalfs.git.lfs.client.origins import Locator
@@ -107,7 +109,7 @@ async def pull_targets(
         try:
             return await run(plan.targets, options, on_done=done)
         except MegalfsError:
-            await asyncio.to_thread(plan.settle, store)  # the files that did arrive
+            await asyncio.to_thread(plan.settle, store, reasons)  # the files that did arrive
             raise
 
 
@@ -133,13 +135,22 @@ def _node_at(origin: str) -> HostPort | None:
     return HostPort.parse(parts.netloc, default_port=80) if is_bare else None
 
 
-async def _reported_peers(store: Store, plan: WorkTreePull) -> tuple[HostPort, ...]:
-    """The peers that have the objects, according to a p2p:// remote. An unreachable remote is not fatal."""
+def _reasons_of(store: Store, plan: WorkTreePull, reported: Reasons) -> Reasons:
+    """The reasons of a work tree's files: those of a private remote, or else those of our own repository. Blocks."""
+    from megalfs.git.lfs.shared_objects import repo_with
+    from megalfs.git.repos.bundle_access import of_repo
+
+    own = repo_with(plan.tree.storage, store) if reported == PUBLIC else None
+    return reported if own is None else of_repo(own.id)
+
+
+async def _ask_remote(store: Store, plan: WorkTreePull) -> tuple[tuple[HostPort, ...], Reasons]:
+    """The peers and the reasons of the objects, according to a p2p:// remote. An unreachable remote is not fatal."""
     remote = plan.tree.remote()
     if not plan.files or not remote:
-        return ()
+        return (), PUBLIC
     from megalfs.engine.node.local_node import post_node, running_node
-    from megalfs.git.lfs.remote import ask_holders
+    from megalfs.git.lfs.remote import ask_holders, known_reasons
 
     root = store.root
     oids = dict.fromkeys(file.pointer.oid for file in plan.files)
@@ -152,9 +163,10 @@ async def _reported_peers(store: Store, plan: WorkTreePull) -> tuple[HostPort, .
     except MegalfsError:  # without a local node, only the owner can be asked
         pass
     else:
-        return tuple(HostPort.parse(str(peer)) for peer in cast("list[str]", answer["peers"]))
+        peers = tuple(HostPort.parse(str(peer)) for peer in cast("list[str]", answer["peers"]))
+        return peers, decode_reasons(str(answer.get("reasons")))
     try:
         return await ask_holders(store, remote, oids)
     except MegalfsError as error:
         log.warning("%s; trying other sources", error)
-        return ()
+        return (), await asyncio.to_thread(known_reasons, store, remote)

@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.engine.disk.stamp import ChangedError, Stamp
+from megalfs.engine.disk.stamp import ChangedError
 from megalfs.engine.formats.pointer import Pointer
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.publish.ingest import take_up
 from megalfs.engine.pull.targets import pointer_at
+from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.index import Place
 from megalfs.engine.writing.link_file import link_file
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, StoreError
@@ -30,7 +31,7 @@ from megalfs.git.lfs.lookup import CONFIG_NAME, LfsServers, RepositoryFile, find
 from megalfs.git.lfs.objects import Objects, object_path
 from megalfs.git.lfs.server_url import as_reached, spelled_in, ssh_url, usual_server
 from megalfs.git.lfs.setup import AGENT, LFSCONFIG, git, installed, remote_name, settle_clone, watch_locks
-from megalfs.git.lfs.shared_objects import expect_from
+from megalfs.git.lfs.shared_objects import reasons_in
 from megalfs.git.lfs.worktree.patterns import Filter
 from megalfs.git.lfs.worktree.pointer_files import (
     PointerFile,
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.protocol.sources import Sources
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.reasons import Reasons
     from megalfs.git.lfs.client.client import LfsClient
 
 PATTERNS_PER_COMMAND = 200
@@ -205,15 +207,13 @@ class WorkTree(Struct, frozen=True):
         listed = git("lfs", "prune", "--dry-run", "--verbose", cwd=self.top)
         return sorted(set(re.findall(r"\* ([0-9a-f]{64}) ", listed)))
 
-    def take_in(self, store: Store, pointers: Iterable[Pointer]) -> None:
+    def take_in(self, store: Store, pointers: Iterable[Pointer], reasons: Reasons) -> None:
         """Publishes the objects that git-lfs already has, so that they are not fetched. Skips damaged ones."""
-        objects, pointers = Objects(store), list(pointers)
-        expect_from(self.storage, store, (pointer.oid for pointer in pointers))
-        for pointer in pointers:
-            path = object_path(self.storage, pointer.oid)
-            if not store.holds(pointer.oid) and path.is_file():
-                with suppress(MegalfsError):
-                    objects.take_in(path, pointer.oid)
+        objects, oids = Objects(store), {pointer.oid for pointer in pointers}
+        new = [oid for oid in oids if not store.holds(oid) and object_path(self.storage, oid).is_file()]
+        for oid, own in reasons_in(self.storage, store, new, reasons).items():
+            with suppress(MegalfsError):
+                objects.take_in(object_path(self.storage, oid), oid, own)
 
 
 class WorkTreePull(Struct, frozen=True):
@@ -282,25 +282,27 @@ class WorkTreePull(Struct, frozen=True):
         is_remote = server.startswith("http") and self.remotes.is_server(server)
         return [ssh_url(tree.remote()) or server] if is_remote else []
 
-    def prepare(self, store: Store, settings: Settings) -> None:
+    def prepare(self, store: Store, settings: Settings, reasons: Reasons) -> None:
         """Takes in the objects that git-lfs has or a killed pull left, and makes the clone use the agent."""
         self.tree.offer_agent(settings, store.root.path)
-        self.tree.take_in(store, (file.pointer for file in self.files))
+        self.tree.take_in(store, (file.pointer for file in self.files), reasons)
         for file in self.files:
             if file.name in self.replaced and store.oid_at(file.path) is None:
-                take_up(store, file.path, file.pointer.oid)
+                take_up(store, file.path, file.pointer.oid, why=given(reasons))
         mark_changing(self.tree.top, self.missing)
 
-    def settle(self, store: Store) -> None:
+    def settle(self, store: Store, reasons: Reasons) -> None:
         """Links the objects that arrived into git-lfs's storage, and updates git's index. Raises StoreError."""
         objects, targets, arrived = Objects(store), set(self.targets), []
         for file in self.files:
             path, oid = file.path, file.pointer.oid
             if str(path) in targets:
                 if store.oid_at(path) is None and pointer_at(path) != file.pointer:
-                    take_up(store, path, oid)  # a pull of small files only warns if it cannot record them
+                    # A pull of small files only warns if it cannot record them.
+                    take_up(store, path, oid, why=given(reasons))
             elif pointer_at(path) == file.pointer:
                 with suppress(NotFoundError, ChangedError), store.open(oid) as opened:
+                    own = store.access.for_new([oid], reasons)[oid]
                     stamp = link_file(
                         opened.path,
                         path,
@@ -311,7 +313,7 @@ class WorkTreePull(Struct, frozen=True):
                         durable=self.durable,
                         root=store.root,
                     )
-                    store.record(Place(path, stamp), oid, None)
+                    store.record(Place(path, stamp, own), oid, None)
             if (blob := store.at(path)) is None or blob.oid != oid:
                 continue
             objects.give(oid, self.tree.storage)
@@ -319,7 +321,7 @@ class WorkTreePull(Struct, frozen=True):
             # A file that the user had linked shares its permissions with the original.
             if found.st_mode & 0o777 != file.mode and found.st_nlink == 1 and not path.is_symlink():
                 path.chmod(file.mode)
-                store.record(Place(path, Stamp.of(path.lstat())), oid, None)
+                store.adopt_bare(path, oid, *given(reasons)(store.access, [(str(path), oid)]))
             arrived.append(file)
         mark_unchanged(self.tree.top, arrived)
 

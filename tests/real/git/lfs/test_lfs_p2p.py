@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from helpers_access import root_admits
 from helpers_lfs import Person, content, new_person, objects_in, oid_of, requires_git_lfs
 from helpers_p2p import FAST
 from processes import Running, wait_until
@@ -21,6 +22,7 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.dial import open_stream
 from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.git.lfs.copies import leaves_room
 from megalfs.git.lfs.pointers import is_shown
@@ -325,8 +327,9 @@ def test_large_files_of_a_private_repository_are_restricted_at_once(new: New) ->
     carol.git("lfs", "pull", "--include", ",".join(FILES), cwd=carol.directory / "clone")
     assert {name: (carol.directory / "clone" / name).read_bytes() for name in FILES} == FILES
     # Carol has no copy, but her node still enforces the access list.
-    with closing(Repos(Root.open(carol.root, create=False))) as repos:
-        assert not any(repos.access.may_read(None, Oid.parse(oid_of(data))) for data in FILES.values())
+    assert [
+        [root_admits(carol.root, key, oid_of(data)) for key in (None, bob.key)] for data in FILES.values()
+    ] == [[False, True]] * 2
 
 
 NO_FILES = {"GIT_LFS_SKIP_SMUDGE": "1"}
@@ -702,8 +705,7 @@ def trio(new):
 
 
 def may_read(node, reader, data):
-    with closing(Repos(Root.open(node.root, create=False))) as repos:
-        return repos.access.may_read(NodeKey.parse(reader.key), Oid.parse(oid_of(data)))
+    return root_admits(node.root, reader.key, oid_of(data))
 
 
 def test_a_pointer_in_a_private_repository_adds_no_readers_to_a_file(trio):
@@ -739,7 +741,7 @@ def test_a_writer_cannot_push_a_file_that_only_the_owner_may_pull(trio, is_priva
 
 
 def test_a_pushed_file_gets_the_readers_of_its_repository_alone(new):
-    """Bob's node has an outdated access list, and a claim of Eve on the file."""
+    """Bob's node has an outdated access list, and a list of Eve from a failed pull of the file."""
     ann, carol, dave, eve = map(new, ("ann", "carol", "dave", "eve"))
     bob, data = new("bob", MEGALFS_SYNC_INTERVAL_S="3600"), FILES["a.bin"]
     ann.share(work := ann.repository({"first.bin": b"first"}), "--allow", bob.key, "--reader", carol.key)
@@ -747,8 +749,8 @@ def test_a_pushed_file_gets_the_readers_of_its_repository_alone(new):
     wait_until(
         lambda: any(each["here"] for each in bob.ok("repo", "list", "--json").records), "Bob has a copy"
     )
-    with closing(Repos(Root.open(bob.root, create=False))) as repos:
-        repos.access.set_readers(Oid.parse(oid_of(data)), [NodeKey.parse(eve.key)])
+    with Store(Root.open(bob.root, create=False)) as store:
+        store.access.notes.put(frozenset([eve.key]), [(Oid.parse(oid_of(data)), bob.directory / "bait")])
     ann.share(work, "--reader", dave.key)
     bob.commit(clone := bob.directory / "clone", {"a.bin": data})
     bob.git("lfs", "push", "origin", "HEAD", cwd=clone)

@@ -7,6 +7,7 @@ import hashlib
 from contextlib import closing
 
 import pytest
+from helpers_access import root_admits
 from helpers_fake_peer import make_peer, signed_repo, victim
 from helpers_p2p import P2pNode
 from processes import ask, wait_until
@@ -108,7 +109,7 @@ def test_a_followed_private_repository_changes_no_readers_of_other_blobs(victim,
     readers = tuple(sorted([eve.key, NodeKey.parse(victim.key)]))
     signed = signed_repo(eve, victim, bundles=(notice, history, secret), readers=readers)
     assert sync(victim, repos, eve, signed) != 0
-    assert not repos.access.may_read(eve.key, secret.oid)
+    assert not root_admits(victim.megalfs.root, eve.key, secret.oid)
     assert [is_public(victim, each) for each in (notice, history)] == [True, True]
 
 
@@ -148,7 +149,7 @@ def test_a_bundle_that_never_arrives_leaves_no_claim(victim, repos, eve):
     victim.start("--bootstrap-node", f"{eve.key}@{eve.addr}")
     later = ref_of(b"later")
     assert sync(victim, repos, eve, signed_repo(eve, victim, bundles=(later,), readers=(eve.key,))) != 0
-    wait_until(lambda: repos.access.may_read(None, later.oid), "no fetch claims it")
+    assert is_public(victim, published(victim, "later"))
 
 
 def test_a_root_behind_a_symlink_deletes_the_bundle_of_a_retracted_commit(victim, repos):
@@ -194,7 +195,7 @@ def test_a_patch_neither_reads_nor_hides_nor_deletes_other_blobs(victim, repos, 
     victim.commit(path, "more.txt", "more")
     wait_until(lambda: not patch_refs(repos.find(ours.repo)), "the node has read the patches")
     assert not gets(eve, victim, ours.repo, secret)
-    assert not repos.access.may_read(eve.key, secret.oid)
+    assert not root_admits(victim.megalfs.root, eve.key, secret.oid)
     assert [is_public(victim, each) for each in (notice, *theirs.state.bundles)] == [True, True]
     victim.megalfs.ok("repo", "remove", "theirs")
     assert not is_public(victim, *theirs.state.bundles)

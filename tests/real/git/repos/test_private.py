@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import shlex
+import shutil
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -12,6 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from helpers_access import give_reasons, root_admits
 from helpers_p2p import P2pNode
 from processes import ask
 
@@ -23,11 +25,12 @@ from megalfs.engine.node.node import PeerNode
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.publish.ingest import publish
+from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import NotFoundError
 from megalfs.git.lfs.objects import Objects
-from megalfs.git.lfs.shared_objects import SharedLfs
+from megalfs.git.repos.bundle_access import of_repo
 from megalfs.git.repos.core.repoid import RepoId
 from megalfs.git.repos.table import Repos
 
@@ -179,7 +182,7 @@ def test_referencing_a_blob_does_not_change_its_readers(tmp_path: Path) -> None:
         Store(Root.open(tmp_path / "root", create=True)) as store,
         closing(Repos(store.root)) as repos,
     ):
-        shared = SharedLfs(store, repos, Objects(store))
+        objects = Objects(store)
         repos.access.set_readers(ours, [friend])
         repos.access.set_readers(theirs, [eve])
         (tmp_path / "open").write_text("open")
@@ -187,19 +190,24 @@ def test_referencing_a_blob_does_not_change_its_readers(tmp_path: Path) -> None:
         shown = publish(store, tmp_path / "open").oid
         hidden = Oid(hashlib.sha256(b"secret").digest())
 
-        async def bring(repo: RepoId, oid: Oid, path: Path | None) -> None:
-            async with shared.coming(repo, oid):
-                assert not repos.access.may_read(None, oid) or oid == shown, "private before its first byte"
-                if path is not None:
-                    publish(store, path)
+        def bring(repo: RepoId, oid: Oid, name: str) -> None:
+            objects.take_in(tmp_path / name, oid, of_repo(repo))
 
-        asyncio.run(bring(theirs, shown, None))
-        assert repos.access.may_read(None, shown)
-        asyncio.run(bring(theirs, hidden, None))
-        assert repos.access.may_read(None, hidden), "the blob did not arrive, so it is not restricted"
-        asyncio.run(bring(ours, hidden, tmp_path / "secret"))
-        asyncio.run(bring(theirs, hidden, None))
-        assert [repos.access.may_read(key, hidden) for key in (friend, eve, None)] == [True, False, False]
+        bring(theirs, shown, "open")
+        assert root_admits(store.root.path, None, shown)
+        bring(ours, hidden, "secret")
+        publish(store, shutil.copy(tmp_path / "secret", tmp_path / "copy"), why=given(of_repo(theirs)))
+        assert [root_admits(store.root.path, key, hidden) for key in (friend, eve, None)] == [
+            True,
+            False,
+            False,
+        ]
+        objects.release(hidden)
+        assert [root_admits(store.root.path, key, hidden) for key in (friend, eve, None)] == [
+            True,
+            False,
+            False,
+        ]
 
 
 def test_private_blobs_are_kept_out_of_public_announcements(tmp_path: Path) -> None:
@@ -211,7 +219,7 @@ def test_private_blobs_are_kept_out_of_public_announcements(tmp_path: Path) -> N
             repo, reader = RepoId(bytes(32)), SigningKey(bytes(32)).public
             with closing(Repos(store.root)) as repos:
                 repos.access.set_readers(repo, [reader])
-                repos.access.restrict(repo, [hidden])
+                give_reasons(store, [hidden], of_repo(repo))
             node = PeerNode(store, Settings(discover=False), SigningKey(bytes(32)))
             try:
                 (said,), (private,) = node.announcer._announcements()

@@ -1,0 +1,126 @@
+"""Tells users who can read a blob and why. `ls` and `info` show this."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from megalfs.cli.ui import count_text
+from megalfs.engine.store.holdings import tree_of
+from megalfs.engine.store.path_marks import found_reasons
+from megalfs.engine.store.reasons import EVERYONE, File, Presence, Readers, Reason, audience, grants
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Sequence
+
+    from megalfs.config import Settings
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.store.blobs import Store
+
+_TEXTS = {
+    "public": "published or pulled in the open",
+    "hub": "public at the Hub",
+    "gated": "needs a login at the Hub",
+    "path": "published with --reader at {}",
+    "repo": "part of the repository {}",
+    "copy": "pulled with an access list",
+    "found": "found in a cache",
+    "twin": "has the bytes of a private file",
+    "hidden": "on no branch or tag",
+    "no-share": "pulled with --no-share",
+}
+_LOST = "its access list is lost"
+
+
+class Readership:
+    """The readers of a root's blobs, as a node with these settings would decide."""
+
+    def __init__(self, store: Store, settings: Settings) -> None:
+        self._store = store
+        self._allow_keys = frozenset(map(str, settings.allow_keys))
+        self._lists = store.access.lists(self._allow_keys)
+        self._files: dict[Oid, list[File]] = {}
+
+    def load(self, oids: Iterable[Oid]) -> None:
+        """Looks up many blobs together."""
+        new = [oid for oid in oids if oid not in self._files]
+        self._files |= {oid: [] for oid in new} | self._store.access.files(new)
+
+    @cached_property
+    def _own(self) -> str:
+        return str(self._store.root.identity.public_key())
+
+    def _files_of(self, oid: Oid, *, is_found: bool = False) -> Sequence[File]:
+        if oid not in self._files:
+            self.load([oid])
+        if self._files[oid]:
+            return self._files[oid]
+        last = found_reasons(self._store.root, [oid]) if is_found else self._store.access.last_reasons([oid])
+        return [File("", reasons) for reasons in last.values()]
+
+    def keys(self, oid: Oid, *, is_found: bool = False) -> Readers:
+        """The keys outside the cluster that may read a blob. `is_found` is for a cached file that is not hashed yet."""
+        files = self._files_of(oid, is_found=is_found)
+        return audience(files, self._lists) if files else EVERYONE
+
+    def reasons(self, oid: Oid, *, is_found: bool = False) -> list[str]:
+        """Why these keys may read it."""
+        files = self._files_of(oid, is_found=is_found)
+        if all(file.presence is not Presence.THERE for file in files):
+            files = [File(file.path, file.reasons) for file in files]
+        granted = grants(files, self._lists)
+        is_public = self.keys(oid, is_found=is_found) is EVERYONE
+        return sorted(
+            {self._text(each, keys) for each, keys in granted.items() if (keys is EVERYONE) == is_public}
+        )
+
+    def _text(self, reason: Reason, keys: Readers) -> str:
+        is_lost = (
+            reason.name not in self._lists.paths
+            if reason.kind == "path"
+            else reason.kind == "repo" and keys == frozenset()
+        )
+        return _LOST if is_lost else _TEXTS.get(reason.kind, _LOST).format(reason.name)
+
+    def who(self, oid: Oid, *, is_found: bool = False) -> str:
+        """The readers in words."""
+        if (keys := self.keys(oid, is_found=is_found)) is EVERYONE:
+            return "the keys of allow_keys" if self._allow_keys else "everyone"
+        others = keys - {self._own}
+        return f"the own cluster and {count_text(len(others), 'other key')}" if others else "the own cluster"
+
+    def facts(self, oid: Oid, *, is_found: bool = False) -> dict[str, object]:
+        """The fields of a JSON record. `readers` is empty for a public blob."""
+        keys = self.keys(oid, is_found=is_found)
+        return {
+            "readers": [] if keys is EVERYONE else sorted({self._own, *keys}),
+            "readable_by": self.who(oid, is_found=is_found),
+            "reasons": self.reasons(oid, is_found=is_found),
+        }
+
+    def tags(self, oids: Collection[Oid], *, is_found: bool = False) -> list[str]:
+        """The words for a line of `ls` about some blobs. Public ones need none."""
+        self.load(oids)
+        private = [oid for oid in oids if self.keys(oid, is_found=is_found) is not EVERYONE]
+        if not private:
+            return []
+        who, why = (
+            self.who(private[0], is_found=is_found),
+            "; ".join(self.reasons(private[0], is_found=is_found)),
+        )
+        return ["private" if len(private) == len(oids) else "partly private", f"for {who}: {why}"]
+
+    def tags_below(self, tree: Oid) -> list[str]:
+        """As `tags`, for a public directory, which may have private files."""
+        if not self._has_private or (blob := self._store.find(tree)) is None:
+            return []
+        listed = tree_of(self._store, blob)
+        found = self._store.access.audiences((each.oid for each in listed.entries) if listed else ())
+        return self.tags([tree, *islice((oid for oid, keys in found.items() if keys is not EVERYONE), 1)])
+
+    @cached_property
+    def _has_private(self) -> bool:
+        return bool(self._lists.paths) or any(
+            each.kind != "public" for each in self._store.index.special_reasons()
+        )

@@ -1,0 +1,227 @@
+"""What a node lets a key read: the recorded blobs of its root, found files, and its running downloads."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.store.blob_access import OF_HUB
+from megalfs.engine.store.reasons import (
+    EVERYONE,
+    NO_SHARE,
+    NOBODY,
+    File,
+    Presence,
+    Readers,
+    Reasons,
+    audience,
+    common,
+)
+from megalfs.errors import MegalfsError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+    from pathlib import Path
+
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.net.peer.cluster import Cluster
+    from megalfs.engine.store.blobs import Store
+
+_key_of = lru_cache(maxsize=4096)(NodeKey.parse)
+
+
+class NodeAccess:
+    """One for each node. Thread-safe. Methods block."""
+
+    def __init__(
+        self,
+        store: Store,
+        own: NodeKey,
+        cluster: Cluster,
+        *,
+        allow_keys: Callable[[], Set[NodeKey]],
+        found: Callable[[Collection[Oid]], Mapping[Oid, Reasons]],
+    ) -> None:
+        """
+        Args:
+            found: the reasons of those blobs that another program's unhashed files may hold.
+        """
+        self._found = found
+        self._store = store
+        self._own = own
+        self._cluster = cluster
+        self._allow_keys = allow_keys
+        self._lock = threading.Lock()
+        self._arrivals: dict[Oid, tuple[Arrival, ...]] = {}
+
+    def readable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
+        """Those of the blobs that a node may read, in their order. An unknown blob has no reader.
+
+        Args:
+            key: the key that the connection has proven; None without proof.
+        """
+        oids = list(oids)
+        return oids if self._cluster.has(key) else _admitted(key, oids, self._audiences(oids), NOBODY)
+
+    def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
+        """As `readable`, for one blob."""
+        return bool(self.readable(key, [oid]))
+
+    def may_describe(self, key: NodeKey | None, oid: Oid) -> bool:
+        """As `may_read`, for a manifest or a file name. These need no file, so this checks that one is left."""
+        if not self.may_read(key, oid):
+            return False
+        if self._cluster.has(key) or oid in self._arrivals or self._found([oid]):
+            return True
+        return any(
+            file.presence is not Presence.GONE for file in self._store.access.files([oid]).get(oid, ())
+        )
+
+    def knowable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
+        """As `readable`, for names and announcements. These may concern blobs that were never here."""
+        oids = list(oids)
+        if self._cluster.has(key):
+            return oids
+        found = self._audiences(oids)
+        last = self._store.access.last_reasons(oid for oid in oids if oid not in found)
+        return _admitted(key, oids, found | self._decided(last), EVERYONE)
+
+    def may_know(self, key: NodeKey | None, oid: Oid) -> bool:
+        """As `knowable`, for one blob."""
+        return bool(self.knowable(key, [oid]))
+
+    def readers_of(self, *oids: Oid) -> frozenset[NodeKey] | None:
+        """The list for a receiver of these blobs: the keys that may read them all. None if all are public."""
+        found = self._audiences(oids)
+        keys = common({found.get(oid, NOBODY) for oid in oids})
+        # Our own key is always on it, since a receiver takes an empty list for public.
+        return None if keys is EVERYONE else frozenset({self._own, *map(_key_of, keys)})
+
+    def for_all(self, files: Sequence[tuple[Oid, Reasons, Readers]]) -> list[Reasons]:
+        """As `BlobAccess.for_new`. Each file has a blob, the wanted reasons, and the list of its sender."""
+        groups: dict[tuple[Reasons, Readers], list[Oid]] = {}
+        for oid, wanted, keys in files:
+            groups.setdefault((wanted, keys), []).append(oid)
+        chosen = {
+            case: self._store.access.for_new(oids, *case, lambda key: self._cluster.has(_key_of(key)))
+            for case, oids in groups.items()
+        }
+        return [chosen[wanted, keys][oid] for oid, wanted, keys in files]
+
+    def follow_hub(self, oids: Collection[Oid], answer: Reasons) -> bool:
+        """As `BlobAccess.follow_hub`. Running downloads from the Hub follow too."""
+        for oid in oids if not any(each.name for each in answer) else ():
+            for arrival in self._arrivals.get(oid, ()):
+                if any(each.kind in OF_HUB for each in arrival.wanted):
+                    arrival.wanted = answer | arrival.wanted & NO_SHARE
+        return self._store.access.follow_hub(oids, answer)
+
+    def _audiences(self, oids: Collection[Oid]) -> dict[Oid, Readers]:
+        """The readers of those blobs that are recorded, found or arriving."""
+        arriving = {oid: each for oid in oids if (each := self._arrivals.get(oid))} if self._arrivals else {}
+        readers = self._store.access.audiences(oids, self._allowed())
+        unhashed = self._decided(self._found([oid for oid in oids if oid not in readers]))
+        for oid, arrivals in arriving.items():
+            if oid not in readers or not self._store.holds(oid, may_wait=False):
+                readers[oid] = common(self._decided({oid: each.reasons()})[oid] for each in arrivals)
+        return readers | unhashed
+
+    def _decided(self, reasons: Mapping[Oid, Reasons]) -> dict[Oid, Readers]:
+        if not reasons:
+            return {}
+        lists = self._store.access.lists(self._allowed())
+        return {oid: audience([File("", each)], lists) for oid, each in reasons.items()}
+
+    def _allowed(self) -> frozenset[str]:
+        return _texts(frozenset(self._allow_keys()))
+
+    def set_running(self, arrival: Arrival, *, is_running: bool) -> None:
+        """Adds or removes a download."""
+        with self._lock:
+            others = tuple(each for each in self._arrivals.get(arrival.oid, ()) if each is not arrival)
+            if arrivals := others + (arrival,) * is_running:
+                self._arrivals[arrival.oid] = arrivals
+            else:
+                self._arrivals.pop(arrival.oid, None)
+
+
+class Arrival:
+    """The reasons of one download. It has no record yet, but its swarm serves it. Methods block.
+
+    Attributes:
+        wanted: its reasons if no sender gives a list, and the blob is new here.
+    """
+
+    def __init__(self, access: NodeAccess, store: Store, oid: Oid, target: Path, wanted: Reasons) -> None:
+        self.oid = oid
+        self.wanted = wanted
+        self._access = access
+        self._notes = store.access.notes
+        self._target = target.absolute()
+        self._keys: Readers = EVERYONE
+        self._lock = threading.Lock()
+        self._is_running = self._has_ended = False
+        self._settled: Reasons | None = None
+
+    def begin(self) -> None:
+        """Call before the first byte. The partial may have bytes that came with a list."""
+        with self._lock:
+            if not (self._is_running or self._has_ended):
+                self._note()
+                self._keys = common([self._keys, self._notes.keys_for(self.oid, self._target)])
+                self._is_running = True
+                self._access.set_running(self, is_running=True)
+        if self._has_ended:
+            self.end()
+
+    def narrow(self, keys: Iterable[NodeKey]) -> None:
+        """Applies the list of a sender."""
+        with self._lock:
+            before, self._keys = self._keys, common([self._keys, frozenset(map(str, keys))])
+            if self._is_running and self._keys != before:
+                self._note()
+
+    def _note(self) -> None:
+        if self._keys is not EVERYONE:
+            self._notes.put(self._keys, [(self.oid, self._target)])
+
+    def reasons(self) -> Reasons:
+        """The reasons that the file would get now."""
+        return self._settled or self._access.for_all([(self.oid, self.wanted, self._keys)])[0]
+
+    def settle(self) -> Reasons:
+        """The reasons for the record. Call before the rename, which may revive an old record of the target."""
+        self._settled = self.reasons()
+        return self._settled
+
+    def forget_lists(self) -> None:
+        """Call once the file is recorded, or no byte of it is left."""
+        if self._keys is not EVERYONE:
+            with suppress(MegalfsError):
+                self._notes.drop(self.oid, self._target)
+
+    def end(self) -> None:
+        """Ends the download. Does not block."""
+        self._has_ended = True
+        self._access.set_running(self, is_running=False)
+
+
+@lru_cache(maxsize=8)
+def parse_readers(texts: tuple[str, ...]) -> Readers:
+    """The access list in a peer's answer. An empty one means public."""
+    return frozenset(str(NodeKey.parse(each)) for each in texts) or EVERYONE
+
+
+@lru_cache(maxsize=4)
+def _texts(keys: frozenset[NodeKey]) -> frozenset[str]:
+    return frozenset(map(str, keys))
+
+
+def _admitted(
+    key: NodeKey | None, oids: list[Oid], readers: Mapping[Oid, Readers], unknown: Readers
+) -> list[Oid]:
+    name = None if key is None else str(key)
+    return [oid for oid in oids if (keys := readers.get(oid, unknown)) is EVERYONE or name in keys]

@@ -1,0 +1,219 @@
+"""Who may read a blob. `audience` decides that, from the reasons why the blob's files are served.
+
+Each recorded file has reasons. A blob has none of its own, so a SHA-256 that a peer only names changes nothing. The
+own cluster reads everything, and is not listed here. This file has no I/O.
+
+    kind      the file was                          readers
+    public    published or pulled in the open       everyone
+    hub       listed by the Hub without a login     everyone
+    gated     listed by the Hub after a login       the present `allow_keys`
+    path      published with `--reader`             the keys of that time that the path still lists
+    repo      sent to or taken from a repository    the present readers of the repository
+    copy      pulled with its sender's list         that list
+    no-share  pulled with `--no-share`              none, whatever other reasons the file has
+    any other kind, also a damaged or unknown one   none
+
+A blob's readers are those of all its files together, with three exceptions:
+
+1. A file that is gone or has other bytes counts for nothing.
+2. A file below a private path is never public. It has the readers of that path instead.
+3. A reason with a `rank` is a decision about the bytes. If the latest decision is private, no file makes them public.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+
+class Reason(NamedTuple):
+    """One reason why a file is served.
+
+    Attributes:
+        name: a repository, another endpoint than the configured Hub, or a published path. A public file inside its
+            published path needs no name.
+        rank: 0, or the number of this decision among those about the same blob.
+    """
+
+    kind: str
+    name: str = ""
+    keys: tuple[str, ...] = ()
+    rank: int = 0
+
+
+Reasons: TypeAlias = frozenset[Reason]
+Readers: TypeAlias = frozenset[str] | None
+
+EVERYONE: Final = None
+NOBODY: Final = frozenset[str]()
+
+PUBLIC: Final = frozenset({Reason("public")})
+HUB: Final = frozenset({Reason("hub")})
+CLUSTER: Final = frozenset({Reason("copy")})
+FOUND: Final = frozenset({Reason("found")})  # in a cache of the Hub's clients, and not known to be public
+TWIN: Final = frozenset({Reason("twin")})  # published without readers, with the bytes of a private file
+NO_SHARE: Final = frozenset({Reason("no-share")})
+LOST: Final = frozenset({Reason("lost")})
+
+
+def gated(endpoint: str = "", *, is_certain: bool = True) -> Reasons:
+    """The reasons of a file that needs a login at the Hub, or at another endpoint.
+
+    Args:
+        is_certain: the Hub has said so. While it is away, a public file stays public.
+    """
+    return frozenset({Reason("gated", endpoint, rank=int(is_certain))})
+
+
+def copy_for(keys: Iterable[str]) -> Reasons:
+    """The reasons of a file with a fixed access list."""
+    return frozenset({Reason("copy", keys=tuple(sorted(keys)))})
+
+
+class Presence(Enum):
+    """Whether a file holds its blob."""
+
+    THERE = 1
+    DOUBTED = 2  # it was touched, and is not hashed yet
+    GONE = 3
+
+
+class File(NamedTuple):
+    """A recorded file of a blob."""
+
+    path: str
+    reasons: Reasons
+    presence: Presence = Presence.THERE
+
+
+class Lists(Struct, frozen=True):
+    """The present access lists.
+
+    Attributes:
+        paths: the readers of each path that was published with `--reader`.
+        of_repo: the readers of a repository; none if it is unknown.
+        root: the root's directory with a final slash. A private path above it does not cover its files.
+    """
+
+    paths: Mapping[str, Readers]
+    of_repo: Callable[[str], Readers]
+    allow_keys: frozenset[str] = NOBODY
+    root: str = "\0"
+
+
+def audience(files: Sequence[File], lists: Lists) -> Readers:
+    """The keys that may read a blob with these files."""
+    if any(file.presence is Presence.THERE for file in files):
+        return union(grants(files, lists).values())
+    # No file is known to hold the blob. Any of them may turn out to, so a reader must be on the list of each.
+    likely = [file for file in files if file.presence is Presence.DOUBTED] or files
+    return common(audience([File(file.path, file.reasons)], lists) for file in likely) if likely else NOBODY
+
+
+def grants(files: Iterable[File], lists: Lists) -> dict[Reason, Readers]:
+    """The reasons that are in force, with their readers."""
+    granted: dict[Reason, Readers] = {}
+    latest = 0, False  # its rank, and whether it is private; so a tie is private
+    for file in files:
+        for reason in reasons_in_force(file, lists) if file.presence is not Presence.GONE else ():
+            readers = readers_of(reason, lists)
+            if file.presence is Presence.THERE:
+                granted[reason] = readers
+            if reason.rank and readers is not EVERYONE:
+                latest = max(latest, (reason.rank, True))
+            elif reason.kind in {"public", "hub"} and file.presence is Presence.THERE:
+                latest = max(latest, (reason.rank, False))
+    return {reason: readers for reason, readers in granted.items() if not (latest[1] and readers is EVERYONE)}
+
+
+def reasons_in_force(file: File, lists: Lists) -> Reasons:
+    """The reasons of one file, after `--no-share` and the private path above it."""
+    if file.reasons >= NO_SHARE:
+        return NO_SHARE
+    return frozenset(covered(reason, file.path, lists) for reason in file.reasons)
+
+
+def covered(reason: Reason, path: str, lists: Lists) -> Reason:
+    """Replaces a public reason by that of a private path which has the file, or its published path."""
+    if lists.paths and readers_of(reason, lists) is EVERYONE:
+        for place in (path, reason.name):
+            above = listed_path(place, lists)
+            if above is not None and (keys := lists.paths[above]) is not EVERYONE:
+                return Reason("path", above, tuple(sorted(keys)))
+    return reason
+
+
+def listed_path(path: str, lists: Lists) -> str | None:
+    """The nearest path of `lists.paths` that is or contains a path."""
+    length_min = len(lists.root) if path.startswith(lists.root) else 1
+    while len(path) >= length_min:
+        if path in lists.paths:
+            return path
+        path = path.rpartition("/")[0]
+    return None
+
+
+def readers_of(reason: Reason, lists: Lists) -> Readers:
+    """The keys that one reason admits."""
+    match reason.kind:
+        case "public" | "hub":
+            return EVERYONE
+        case "gated":
+            return lists.allow_keys
+        case "path":
+            return common([frozenset(reason.keys), lists.paths.get(reason.name, NOBODY)])
+        case "repo":
+            return lists.of_repo(reason.name)
+        case "copy":
+            return frozenset(reason.keys)
+        case _:
+            return NOBODY
+
+
+def union(lists: Iterable[Readers]) -> Readers:
+    """The keys on any of the lists."""
+    keys = NOBODY
+    for each in lists:
+        if each is EVERYONE:
+            return EVERYONE
+        keys |= each
+    return keys
+
+
+def common(lists: Iterable[Readers]) -> Readers:
+    """The keys on all of the lists."""
+    private = [each for each in lists if each is not EVERYONE]
+    return frozenset.intersection(*private) if private else EVERYONE
+
+
+# The text of a record.
+
+
+@lru_cache(maxsize=1024)
+def encode_reasons(reasons: Reasons) -> str:
+    """The word `public`, or JSON. A name is escaped, since a path need not be UTF-8."""
+    if reasons == PUBLIC:
+        return "public"
+    rows = [(kind, name.encode("unicode_escape").decode(), *rest) for kind, name, *rest in sorted(reasons)]
+    return msgspec.json.encode(rows).decode()
+
+
+@lru_cache(maxsize=1024)
+def decode_reasons(text: str) -> Reasons:
+    """Undoes `encode_reasons`. A missing or damaged text admits no key."""
+    if text == "public":
+        return PUBLIC
+    try:
+        rows = msgspec.json.decode(text, type=list[Reason])
+        return (
+            frozenset(row._replace(name=row.name.encode().decode("unicode_escape")) for row in rows) or LOST
+        )
+    except (msgspec.MsgspecError, UnicodeError):
+        return LOST

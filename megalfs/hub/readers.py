@@ -1,0 +1,29 @@
+"""Gives files the readers that the Hub's answers allow: everyone, or the keys of `allow_keys`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from megalfs.engine.store.reasons import HUB, Reasons, gated
+from megalfs.hub.cache.found import FoundModels
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.hub.core.values import Commit
+
+
+def reasons_of(commit: Commit) -> Reasons:
+    """The reasons of a commit's files. While the Hub is away, a commit counts as private unless it is known."""
+    return gated(is_certain=commit.is_current) if commit.is_restricted else HUB
+
+
+def follow_hub(node: PeerNode, oids: Iterable[Oid | None], answer: Reasons) -> None:
+    """Applies an answer of the configured Hub to the blobs that are here: found, recorded or arriving. Blocks."""
+    if answer != gated(is_certain=False):
+        blobs, found = set(filter(None, oids)), node.found
+        is_news = isinstance(found, FoundModels) and found.note_answer(blobs, is_public=answer == HUB)
+        if node.access.follow_hub(blobs, answer) or is_news:
+            node.announcer.wake()
