@@ -178,3 +178,23 @@ async def test_only_the_last_two_versions_get_grace_unless_a_setting_says_more(s
                 step(node, label)
                 await until(lambda label=label: linked() == label)
             await until(lambda: versions() == list(left))
+
+
+@on_a_loop
+async def test_followers_pass_the_manifest_on(monkeypatch):
+    monkeypatch.setattr("megalfs.engine.node.answers.SHORT_BYTES_MAX", 0)
+    monkeypatch.setattr("megalfs.engine.pull.blob.referred_manifest.SHORT_BYTES_MAX", 0)
+    async with AsyncExitStack() as stack:
+        node, askers = await stack.enter_async_context(trainer(is_tracker=True)), []
+        service = node.calls._services["manifest"]
+        node.calls.serve(
+            "manifest", service.question, lambda *call: askers.append(call) or service.answer(*call)
+        )
+        step(node, "1")
+        for name in "abc":
+            await stack.enter_async_context(server(node, name))
+        for label, size in (("1", 100), ("2", 2_000_000)):
+            askers.clear()
+            step(node, label, size=size)
+            await until(lambda label=label: all(linked(name) == label for name in "abc"))
+        assert len({asker.key for asker, _ in askers}) == 1

@@ -56,6 +56,8 @@ from megalfs.engine.swarm.reports import Part
 from megalfs.errors import MegalfsError, RemoteProtocolError, StoreError
 
 log = logging.getLogger(__name__)
+
+SPARING_SHARE = 0.1  # leechers pass on a difference this small quickly, even with slow uplinks
 MIB = 1 << 20
 
 EXCHANGED_PEERS_MAX = 50
@@ -714,6 +716,7 @@ class SwarmDriver:
             sent.size += size
             self.totals.bytes_sent += size
             self.totals.bytes_sent_wire += size - saved
+            self.swarm.spare(is_on=self.totals.bytes_sent_wire < SPARING_SHARE * self.totals.bytes_sent)
             if (session := self._sessions.get(peer)) is not None:
                 session.totals.bytes_out += size
                 session.lanes_failed = 0

@@ -16,6 +16,7 @@ from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.formats.ids import ManifestId
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.pull.blob.comparison import find_liars
+from megalfs.engine.pull.blob.referred_manifest import referred_manifest
 from megalfs.engine.pull.blob.rounds import Rounds
 from megalfs.engine.pull.blob.sources import BlobSources
 from megalfs.engine.pull.core.ranking import Candidate, rank
@@ -161,6 +162,7 @@ class Manifests:
     async def _fetch(self, candidate: Candidate) -> Manifest:
         sources, manifest_id = self._sources, candidate.manifest_id
         manifest = sources.manifests.get(manifest_id) or self.rounds.offered(candidate)
+        manifest = manifest or await referred_manifest(self._node, self._request, candidate)
         if manifest is None:
             manifest = await sources.offers.fetch_manifest(manifest_id, size_max=self._request.size)
         sources.manifests[manifest_id] = manifest

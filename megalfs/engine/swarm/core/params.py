@@ -124,6 +124,10 @@ class SwarmParams(Struct, frozen=True):
     """How many leechers without a piece get a grant at once. With fewer, the first piece is relayed sooner."""
     unspread_max: int = 3
     """Granted runs per leecher that no other leecher holds yet."""
+    sparing_s: float = 1.5
+    """A seeder of small differences takes requests only once a leecher has got nothing for this long. Its uplink is
+    idle, so eight leechers would otherwise take nearly two copies from it.
+    """
     arrive_s_min: float = 2.0
     """A granted run that has not arrived after this goes back to the pool."""
 

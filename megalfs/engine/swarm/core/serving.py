@@ -35,6 +35,9 @@ class Serving:
         self.completed()
         self._granted = 0
         self._requested: dict[PeerId, deque[Run]] = {}  # each peer's last requests
+        self._progress_at: dict[PeerId, float] = {}  # each peer's last announcement
+        self.is_sparing = False
+        """Whether granting goes on while the leechers feed each other."""
         self.is_granting = False
         self.rate = Meter(now)
         self.due: float | None = None
@@ -74,6 +77,8 @@ class Serving:
     def introduced(self, now: float, *, newcomer: Peer | None = None) -> None:
         """Starts or stops granting after a peer joined, left or announced its state. Answers a new peer."""
         grants = self._grants
+        if newcomer is not None:
+            self._progress_at[newcomer.id] = now
         if grants is not None and self._state.pieces.is_complete:
             wanted = self._state.leechers >= GRANT_LEECHERS_MIN
             if wanted and not self.is_granting:
@@ -101,6 +106,7 @@ class Serving:
 
     def announced(self, peer: Peer, run: Run, now: float) -> None:
         """A leecher holds a run now."""
+        self._progress_at[peer.id] = now
         if self._grants is not None:
             self._grants.announced(peer, run, now)
 
@@ -142,6 +148,7 @@ class Serving:
         """The peer is gone."""
         self._uploads.forget(peer.id)
         self._requested.pop(peer.id, None)
+        self._progress_at.pop(peer.id, None)
         if self._grants is not None:
             self._grants.left(peer)
 
@@ -273,9 +280,16 @@ class Serving:
         return int(max(1.0, min(size, params.run_bytes_max, relay_bytes_max(self._state))))
 
     def _arrived_at(self) -> float:
-        """When a granting node stops waiting for the runs in transit."""
+        """When a granting node stops waiting for the runs in transit, and a sparing one for its slowest leecher."""
         assert self._grants is not None
-        return self._grants.newest_at() + self._slow_s() if self.is_granting else -math.inf
+        if not self.is_granting:
+            return -math.inf
+        arrived_at = self._grants.newest_at() + self._slow_s()
+        if not self.is_sparing:
+            return arrived_at
+        leechers = [peer.id for peer in self._state.peers.values() if peer.is_leecher]
+        stalled_at = min([self._progress_at.get(each, -math.inf) for each in leechers], default=-math.inf)
+        return max(arrived_at, stalled_at + self._state.params.sparing_s)
 
     def _slow_s(self) -> float:
         params = self._state.params

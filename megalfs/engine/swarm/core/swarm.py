@@ -322,6 +322,10 @@ class Swarm:
         """Whether every piece is here."""
         return self._state.pieces.is_complete
 
+    def spare(self, *, is_on: bool) -> None:
+        """As a seeder, sends each piece once and leaves further copies to the leechers."""
+        self._serving.is_sparing = is_on
+
     @property
     def is_granting(self) -> bool:
         """Whether this seeder chooses itself what it sends."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from itertools import combinations
 from random import Random
 
 import pytest
@@ -326,3 +327,17 @@ def test_random_swarms_complete_after_faults(first: int) -> None:
             check_ends_well(seed)
         except Exception as error:
             raise AssertionError(f"seed {seed}: {error}") from error
+
+
+@pytest.mark.parametrize("do_meet", [True, False])
+def test_a_sparing_seeder_sends_one_copy_unless_its_leechers_stall(do_meet: bool) -> None:
+    """Its uplink is idle, as it is for small differences."""
+    world = cdc_world(100, 1)
+    seeder = world.add_seeder(up=2000 * MBIT, down=2000 * MBIT)
+    seeder.swarm.spare(is_on=True)
+    leechers = [world.add(up=100 * MBIT, down=100 * MBIT) for _ in range(8)]
+    for one, two in combinations([seeder, *leechers], 2):
+        if do_meet or one is seeder:
+            world.connect(one, two)
+    world.run(limit=3 * world.size / (100 * MBIT))
+    assert seeder.host.sent / world.size <= (1.15 if do_meet else 8.1)

@@ -1,0 +1,60 @@
+"""Takes a manifest from another leecher, to which a seeder refers.
+
+All followers of a name start together, so at first only the publisher offers the manifest. For eight followers, its
+copies are half as large as the difference of a training step. A referral costs a round trip, so plain pulls take none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.node.answers import SHORT_BYTES_MAX
+from megalfs.engine.protocol.places import host_named_by
+from megalfs.engine.pull.blob.offers import fetch_manifest
+from megalfs.engine.pull.core.ranking import Candidate
+from megalfs.engine.pull.request import PullRequest
+from megalfs.engine.swarm.questions import Referrals, WantedReferrals
+from megalfs.errors import MegalfsError, NotFoundError
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+
+log = logging.getLogger(__name__)
+
+WAIT_S_MAX = 2.0  # the other leecher may itself be waiting for the manifest
+PAUSE_S = 0.01
+
+
+async def referred_manifest(node: PeerNode, request: PullRequest, candidate: Candidate) -> Manifest | None:
+    """Returns None if the manifest should come from a peer that offers it."""
+    is_followed = node.services and request.sources.keys and not request.located.origins
+    if not (is_followed and candidate.peers and candidate.size > SHORT_BYTES_MAX):
+        return None
+    seeder, wanted = candidate.peers[0], WantedReferrals([request.oid.raw], request.is_shared)
+    try:
+        call = node.calls.ask_with_session(seeder, "referrals", wanted, Referrals)
+        session, answer = await node.peers.unless_overdue(seeder, call)
+        if any(answer.leechers[:1]):
+            named = HostPort.parse(answer.leechers[0])
+            leecher = HostPort(host_named_by(session.host, named.host), named.port)
+            return await _once_it_has(node, leecher, request.oid, candidate)
+    except MegalfsError as error:
+        log.info("manifest %s: %s", candidate.manifest_id, error)
+    return None
+
+
+async def _once_it_has(node: PeerNode, leecher: HostPort, oid: Oid, candidate: Candidate) -> Manifest:
+    began = node.now()
+    while True:
+        try:
+            work = fetch_manifest(node.calls, leecher, oid, candidate.manifest_id, size_max=candidate.size)
+            return await node.peers.unless_overdue(leecher, work)
+        except NotFoundError:
+            if (waited_s := node.now() - began) > WAIT_S_MAX:
+                raise
+        await asyncio.sleep(PAUSE_S + waited_s / 8)
