@@ -63,6 +63,8 @@ def add_paths(parser: argparse.ArgumentParser, *, nargs: str) -> None:
     text = "a file, a directory, or - for stdin"
     parser.add_argument("paths", nargs=nargs, type=source_path, metavar="PATH", help=text)
     parser.add_argument("--name", metavar="NAME", help="sign this name for it: others can pull by name")
+    text = "with --name: serve a snapshot, so that PATH may be overwritten or deleted at once"
+    parser.add_argument("--live", action="store_true", help=text)
     add_exclude(parser)
 
 
@@ -72,8 +74,10 @@ def add_exclude(parser: argparse.ArgumentParser) -> None:
     add_many(parser, "--exclude", str, "PATTERN", text)
 
 
-def check_name(name: str | None, paths: Sequence[Path]) -> None:
+def check_name(name: str | None, paths: Sequence[Path], *, is_live: bool = False) -> None:
     """Raises UsageError unless `--name` is valid and has one PATH."""
+    if is_live and (name is None or STDIN in paths):
+        raise UsageError("--live needs --name, and a file or a directory")
     if name is not None:
         from megalfs.engine.protocol.names import parse_name
 
@@ -98,7 +102,7 @@ def _publish(context: Context) -> int:
         from megalfs.engine.protocol.names import parse_name
 
         return publish_version(context, parse_name(name), context.args.version)
-    check_name(name, context.args.paths)
+    check_name(name, context.args.paths, is_live=context.args.live)
     if context.args.version is not None:
         raise UsageError("--version goes with --name, and without a PATH", hint="megalfs versions NAME")
     if not context.args.paths:
@@ -111,6 +115,7 @@ def _publish(context: Context) -> int:
             profile=context.args.chunk_size,
             readers=readers(context.args.reader),
             to=context.args.to,
+            is_live=context.args.live,
         )
     return _dry_run(context)
 
@@ -141,6 +146,7 @@ def publish_paths(
     profile: Profile | None = None,
     to: str | None = None,
     readers: Sequence[NodeKey] | None = None,
+    is_live: bool = False,
     before_last_link: Callable[[], None] = lambda: None,
 ) -> int:
     """Publishes each path, and prints how to pull it.
@@ -171,6 +177,7 @@ def publish_paths(
                 progress=progress.add,
                 exclude=exclude,
                 readers=readers,
+                live=name if is_live else None,
             )
             link = link_of(store, entry, name=name, peers=peers)
             for note in entry.notes:

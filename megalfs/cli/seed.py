@@ -52,7 +52,7 @@ def seed_by_node(context: Context, store: Store, running: RunningNode, paths: Se
             ui.note("the node uses these trackers and limits for all its files, until it stops")
         show_others(context, store, paths)
 
-    publish_paths(context, paths, name=args.name, before_last_link=show_node)
+    publish_paths(context, paths, name=args.name, is_live=args.live, before_last_link=show_node)
     if watched:
         run_until_signal(ui, lambda stop: watch(context, store, watched, stop))
     return 0
@@ -93,7 +93,9 @@ def _shared_repositories(store: Store) -> list[str]:
 
 def watchers(context: Context, store: Store, paths: Sequence[Path]) -> list[Republisher]:
     """One `Republisher` for each path with `--watch`, else none."""
-    return [Republisher(store, path, context.args.exclude) for path in paths if context.args.watch]
+    args = context.args
+    live = args.name if args.live else None
+    return [Republisher(store, path, args.exclude, live=live) for path in paths if args.watch]
 
 
 async def watch(context: Context, store: Store, watched: Sequence[Republisher], stop: asyncio.Event) -> None:

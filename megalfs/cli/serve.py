@@ -49,7 +49,7 @@ def add_commands(commands: Commands) -> None:
     _add_published(seed, nargs="+")
     add_sharing(seed, listen_help=listen_help)
     tracker = add_command(commands, "tracker", _tracker, "tell peers about each other; serves no files")
-    tracker.set_defaults(name=None, exclude=[], watch=False)
+    tracker.set_defaults(name=None, exclude=[], watch=False, live=False)
     add_address(tracker, listen_help=listen_help)
     status = add_command(commands, "status", _status, "what is being pulled, and what the node here is doing")
     status.add_argument("--watch", action="store_true", help="again every second, until interrupted")
@@ -87,7 +87,7 @@ def _add_node(commands: Commands, listen_help: str) -> None:
 
 def _paths(context: Context) -> list[Path]:
     args = context.args
-    check_name(args.name, args.paths)
+    check_name(args.name, args.paths, is_live=args.live)
     if args.watch and (not args.paths or STDIN in args.paths):
         raise UsageError("--watch needs a file or a directory")
     return with_stdin_saved(context, args.paths)
@@ -179,6 +179,7 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
                 progress=progress.add,
                 name=args.name,
                 exclude=args.exclude,
+                is_live=args.live,
                 services=[
                     *(_links(context) if has_links else git_services()),
                     FleetService,

@@ -47,6 +47,8 @@ def _unpublish(context: Context) -> int:
                 continue
             oid = None if context.args.name else published_record(store, target).oid
             withdraw_published(context, store, target)
+            if oid is not None:
+                _unpublish_snapshots(context, store, target)
             if oid is not None and Path(target).exists():  # both a name and a path
                 with suppress(NotFoundError):
                     _unpublish_files(context, store, f"./{target}")
@@ -57,6 +59,20 @@ def _unpublish(context: Context) -> int:
     if not context.args.name:
         context.ui.note("copies on other machines remain, and those machines may still serve them")
     return 0
+
+
+def _unpublish_snapshots(context: Context, store: Store, name: str) -> None:
+    from megalfs.engine.node.control import close_unpublished
+    from megalfs.engine.publish.live import unpublish_snapshots
+
+    is_dry = context.args.dry_run
+    if count := unpublish_snapshots(store, name, is_dry=is_dry):
+        if not is_dry:
+            close_unpublished(store.root)
+        verb = "would stop" if is_dry else "stopped"
+        context.ui.note(
+            f"{verb} serving {count_text(count, 'snapshot')}; megalfs gc deletes snapshots that are not served"
+        )
 
 
 def _unpublish_files(context: Context, store: Store, target: str) -> None:
@@ -115,7 +131,7 @@ def _show(context: Context, result: Unpublished, copies: list[Path]) -> None:
     ui.answer({**facts, "dry_run": is_dry}, str(result.path))
     verb = "would stop" if is_dry else "stopped"
     ui.note(f"{verb} serving {count_text(len(result.files), 'file')}; nothing is deleted")
-    names = spellings(result.path)
+    names = {*spellings(result.path), *result.snapshots}
     if outside := [str(file) for file in result.files if not any(map(file.is_relative_to, names))]:
         ui.note(f"this includes the targets of symlinks: {list_text(outside)}")
     if copies:

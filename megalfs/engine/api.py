@@ -217,12 +217,13 @@ async def run_node(
     progress: Callable[[int], None] | None = None,
     name: str | None = None,
     exclude: Sequence[str] = (),
+    is_live: bool = False,
     on_start: Callable[[PeerNode], None] = lambda _: None,
 ) -> None:
     """Publishes `paths` and serves all published blobs until `stop` is set, then drains.
 
     Args:
-        progress, name, exclude: for `paths`, as in `publish_link`.
+        progress, name, exclude, is_live: for `paths`, as in `publish_link`.
         ports: replaces the port of `listen`. The first free one is used, or any port if all are taken.
         opened: a listening socket to use instead of `listen`.
         on_start: called with the node as soon as it listens.
@@ -249,13 +250,17 @@ async def run_node(
             )
         if settings.discover and not tracker_only:
             node.neighbours.announce(listen.host, node.port)
-        publishing = asyncio.create_task(_publish_all(node, paths, stop, progress, name, exclude))
+        publish = partial(publish_link, store, name=name, exclude=exclude, is_live=is_live)
+        publishing = asyncio.create_task(_publish_all(node, paths, stop, progress, publish))
         if await _ends_before(stop, publishing):
             node.is_ready = True
             node.look_after_files()
             beside.keep_running(node.names.changes.watch_root)
             if not tracker_only:
+                from megalfs.engine.node.snapshot_uploads import watch_snapshots  # a pull does not need it
+
                 beside.keep_running(watch_twins, node)
+                beside.keep_running(watch_snapshots, node)
             node.announcer.wake()
             published = tuple(publishing.result())
             on_ready(NodeInfo(key.public, node.host, node.port, node.link_port, published))
@@ -303,8 +308,7 @@ async def _publish_all(
     paths: Sequence[Path],
     stop: asyncio.Event,
     progress: Callable[[int], None] | None,
-    name: str | None,
-    exclude: Sequence[str],
+    publish: Callable[..., PublishedLink],
 ) -> list[PublishedLink]:
     def go_on(size: int) -> None:
         # A thread cannot be cancelled, and the process waits for it at exit. A large file could take hours.
@@ -313,9 +317,7 @@ async def _publish_all(
         if progress is not None:
             progress(size)
 
-    publish = partial(
-        publish_link, node.store, name=name, exclude=exclude, progress=go_on, at=lambda _: go_on(0)
-    )
+    publish = partial(publish, progress=go_on, at=lambda _: go_on(0))
     published = [await asyncio.to_thread(publish, path) for path in paths]
     if published:
         await node.reached.settle()

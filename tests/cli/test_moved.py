@@ -17,9 +17,9 @@ from hub_nodes import oid_of
 from processes import Megalfs, ask, wait_until
 from stand_in_hub import StandInHub
 
+from megalfs.engine.disk.copying import reflink
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
-from megalfs.engine.writing.link_file import _reflink
 from megalfs.errors import SpaceError
 from megalfs.git.repos.table import Repos
 from megalfs.keep.versions import KeepRecords, is_whole
@@ -273,7 +273,7 @@ def test_a_node_keeps_models_behind_a_symlink(ann, hub, moved_before):
         inodes.add(Path(ann.ok("keep", name).out.strip(), "sub/model.safetensors").stat().st_ino)
         node.stop()
     assert are_whole(ann) == [True, True]
-    assert len(inodes) == 1 or _reflink(node.out_path, ann.directory / "probe")
+    assert len(inodes) == 1 or reflink(node.out_path, ann.directory / "probe")
     node = ann.serve("node", "start", "--addr", "127.0.0.1:0")
     ann.ok("drop", *names)
     wait_until(lambda: ".versions" not in ann.ok("ls", "--json").out, "the files are forgotten")

@@ -9,7 +9,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence, Set
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -30,6 +30,7 @@ from megalfs.engine.publish.moves import follow_move
 from megalfs.engine.publish.scan import EXCLUDED, Scan, scan
 from megalfs.engine.store.path_marks import clear_unpublished, note_found, spellings, unpublished_paths
 from megalfs.engine.store.root import is_root
+from megalfs.engine.store.snapshots import directory_of, is_staged
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 
 if TYPE_CHECKING:
@@ -138,6 +139,7 @@ def publish_path(
     readers: Sequence[NodeKey] | None = None,
     exclude: Sequence[str] = (),
     confirm: Callable[[], None] = lambda: None,
+    live: str | None = None,
 ) -> PublishedPath:
     """Publishes and signs a file, or every file of a directory and its tree.
 
@@ -148,10 +150,12 @@ def publish_path(
         at: called with the name of each file before it is read.
         exclude: gitignore patterns for files of a directory.
         confirm: called after the last file of a directory. If it raises, no tree is published.
+        live: a name. A snapshot for that name is served instead of the path, which may then change.
     """
     from megalfs.engine.publish.audience import Audience
 
-    _check_path(path)
+    if live is None or not is_staged(store.root, path, live):
+        _check_path(path)
     # A path that is refused keeps its readers.
     unpublished = unpublished_paths(store.root)
     found = _settled_files(path, exclude, unpublished)
@@ -159,16 +163,23 @@ def publish_path(
         follow_move(store, path)
     _note_cached(store, path, found)
     audience = Audience.of(store, path, readers)
-    with _obeying_unpublish(store, unpublished):
+    with _obeying_unpublish(store, unpublished), ExitStack() as stack:
         try:
+            why: Why = audience.why
+            served, files = path, None if found is None else found.files
+            if live is not None:
+                from megalfs.engine.publish.live import copied
+
+                copy = stack.enter_context(copied(store, live, path, files, progress))
+                why, served, files = copy.reasons(why), copy.path, copy.files
             if found is not None:
-                entry = _publish_directory(store, found, profile, progress, at, audience.why, confirm)
+                entry = _publish_directory(
+                    store, found, Scan(served, files or []), profile, progress, at, why, confirm
+                )
             else:
                 if at is not None:
                     at(path.name)
-                blob = publish(
-                    store, path, is_signed=True, profile=profile, progress=progress, why=audience.why
-                )
+                blob = publish(store, served, is_signed=True, profile=profile, progress=progress, why=why)
                 entry = PublishedPath(path, blob, "blob", 1, blob.size, excluded_file_notes(path, exclude))
         except ChangedError as error:
             raise StillWrittenError(str(error), hint=error.hint) from error
@@ -242,10 +253,18 @@ def publish_link(
     at: Callable[[str], None] | None = None,
     readers: Sequence[NodeKey] | None = None,
     exclude: Sequence[str] = (),
+    is_live: bool = False,
 ) -> PublishedLink:
     """Runs `publish_path` and `link_of`, and logs the warnings."""
     entry = publish_path(
-        store, path, profile=profile, progress=progress, at=at, readers=readers, exclude=exclude
+        store,
+        path,
+        profile=profile,
+        progress=progress,
+        at=at,
+        readers=readers,
+        exclude=exclude,
+        live=name if is_live else None,
     )
     for note in entry.notes:
         log.warning("%s", note)
@@ -255,30 +274,32 @@ def publish_link(
 def _publish_directory(
     store: Store,
     scanned: Scan,
+    served: Scan,
     profile: Profile | None,
     progress: Callable[[int], None] | None,
     at: Callable[[str], None] | None,
     why: Why,
     confirm: Callable[[], None],
 ) -> PublishedPath:
+    """Publishes the files of `served`, which is `scanned` or its snapshot."""
     from megalfs.engine.publish.publish_tree import publish_tree, shard_notes
 
     directory = scanned.directory
     found = publish_tree(
         store,
-        directory,
+        served.directory,
         is_signed=True,
         profile=profile,
         progress=progress,
         on_file=None if at is None else lambda file: at(file.name.rpartition("/")[2]),
-        below=scanned.files,
+        below=served.files,
         confirm=confirm,
         why=why,
     )
     names = [file.path for file in found.files]
     size = sum(file.size for file in found.files)
     left_out = scanned.count_left_out()
-    notes = (*shard_notes(directory, names), *_hidden_notes(directory, names), *scanned.warnings())
+    notes = (*shard_notes(served.directory, names), *_hidden_notes(directory, names), *scanned.warnings())
     if left_out:
         notes += (left_out_note(scanned, left_out), *_still_served_notes(store, scanned))
     return PublishedPath(directory, found.tree, "tree", len(names), size, notes, left_out=left_out)
@@ -315,6 +336,10 @@ def link_of(store: Store, entry: PublishedPath, *, name: str | None, peers: tupl
     from megalfs.engine.protocol.pathrules import name_fault
 
     key = _sign_name(store, entry, name) if name is not None else None
+    if name is not None and exists(directory_of(store.root, name)):
+        from megalfs.engine.publish.live import prune
+
+        prune(store, name)
     # Use the name as typed: in a model cache, the symlink's target is named by its hash.
     shown = (name or Path(os.path.abspath(entry.path)).name).rpartition("/")[2]  # noqa: PTH100 - resolve() follows links
     return Link(

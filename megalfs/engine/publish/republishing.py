@@ -48,7 +48,10 @@ class _View(Struct, frozen=True):
 class Republisher:
     """Watches one path. Create it before the first publication, so that it misses no change. Methods block."""
 
-    def __init__(self, store: Store, path: Path, exclude: Sequence[str] = ()) -> None:
+    def __init__(
+        self, store: Store, path: Path, exclude: Sequence[str] = (), *, live: str | None = None
+    ) -> None:
+        self._live = live
         self._store = store
         self._path = path
         self._exclude = exclude
@@ -81,7 +84,12 @@ class Republisher:
             self._check(view)
             self._confirm()
             entry = publish_path(
-                self._store, self._path, exclude=self._exclude, progress=progress, confirm=self._confirm
+                self._store,
+                self._path,
+                exclude=self._exclude,
+                progress=progress,
+                confirm=self._confirm,
+                live=self._live,
             )
             finish(entry)
         except CancelledByUserError:

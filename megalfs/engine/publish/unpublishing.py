@@ -17,6 +17,7 @@ from megalfs.engine.store.batches import batches
 from megalfs.engine.store.holdings import is_published_here, tree_of
 from megalfs.engine.store.path_marks import mark_unpublished, pulled_at, spellings, unpublished_paths
 from megalfs.engine.store.reasons import PUBLIC, Reason, Reasons
+from megalfs.engine.store.snapshots import copies_of, original_of
 from megalfs.errors import NotFoundError
 
 if TYPE_CHECKING:
@@ -34,12 +35,14 @@ class Unpublished(Struct, frozen=True):
         copies: other files on this machine that have the same bytes and are still served, and symlinks in
             other published directories whose targets are still served.
         parents: published directories whose links still list some of `files`.
+        snapshots: the paths in snapshots that stand for `path`. `files` includes their files.
     """
 
     path: Path
     files: tuple[Path, ...]
     copies: tuple[Path, ...]
     parents: tuple[Path, ...]
+    snapshots: frozenset[Path] = frozenset()
 
 
 @waiting()  # a skipped file would stay published
@@ -49,7 +52,8 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
     Raises:
         NotFoundError: nothing is published at the path, below it or around it.
     """
-    names = spellings(path)
+    snapshots = frozenset(copies_of(store.root, spellings(path)))
+    names = spellings(path) | snapshots
     files: dict[Path, Oid] = {}
     for name in names:
         files.update(store.index.below(name))
@@ -98,8 +102,8 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
             for oid in {*trees.values(), *earlier} - set(store.trees()):
                 store.forget(oid)
         _end_reasons(store, names, files, trees.values())
-    listing = tuple(dict.fromkeys(parents)) if files or kept else ()
-    return Unpublished(path, tuple(sorted(files)), tuple(sorted(copies)), listing)
+    listing = tuple(dict.fromkeys(original_of(store.root, each) for each in parents)) if files or kept else ()
+    return Unpublished(path, tuple(sorted(files)), tuple(sorted(copies)), listing, snapshots)
 
 
 def _end_reasons(store: Store, names: Set[Path], files: Mapping[Path, Oid], trees: Iterable[Oid]) -> None:
@@ -198,7 +202,8 @@ def earlier_versions(store: Store, directories: list[Path], files: Mapping[Path,
 
 def served_besides(store: Store, paths: Sequence[Path]) -> list[str]:
     """The directories and single files that a node of this root serves outside of `paths`."""
-    own = tuple(f"{name}/" for path in paths for name in spellings(path))
+    names = {name for path in paths for name in spellings(path)}
+    own = tuple(f"{name}/" for name in names | copies_of(store.root, names))
     directories = {f"{each}/": oid for each, oid in store.index.directories().items() if not is_gone(each)}
     whole = (*directories, f"{store.root.blobs}/", f"{store.root.host / 'repos'}/")
     covered = (*own, *whole, *(f"{real_unless_hanging(Path(each))}/" for each in whole))

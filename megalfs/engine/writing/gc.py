@@ -24,6 +24,7 @@ from megalfs.engine.disk.owner import Owner, machine_id
 from megalfs.engine.disk.partial_state import read_state
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.store.path_marks import all_begun_versions
+from megalfs.engine.store.snapshots import live_directory
 from megalfs.engine.store.state import FileState, place_state
 from megalfs.engine.writing.journal import remove_left_behind
 from megalfs.errors import MegalfsError
@@ -77,6 +78,10 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
     for path in temporaries(store.root):
         report.remove(path)
     _remove_unfinished_stdin(store.root, report)
+    if exists(live_directory(store.root)):
+        from megalfs.engine.publish.live import collect_snapshots  # a pull imports this module
+
+        collect_snapshots(store, report.remove, is_dry=is_dry)
     blobs = store.blobs()
     for start in range(0, len(blobs), FORGOTTEN_AT_ONCE):
         if oids := [blob.oid for blob in blobs[start : start + FORGOTTEN_AT_ONCE] if _has_losses(blob)]:

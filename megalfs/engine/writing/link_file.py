@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import errno
 import os
-import sys
 from contextlib import ExitStack, suppress
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from megalfs.engine.disk.copying import copy_file, reflink
 from megalfs.engine.disk.files import (
     UNSUPPORTED,
     fsync_dir,
@@ -24,11 +24,9 @@ from megalfs.engine.disk.files import (
     real_path,
     rename_new,
     sync,
-    write_all,
 )
-from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, stamp_of
+from megalfs.engine.disk.stamp import ChangedError, Stamp, stamp_of
 from megalfs.engine.disk.target import check_target
-from megalfs.engine.disk.written import mark_written
 from megalfs.engine.writing.journal import journal
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 
@@ -40,14 +38,8 @@ if TYPE_CHECKING:
 
 LinkMode = Literal["auto", "reflink", "hard", "sym", "copy"]
 
-_FICLONE = 0x40049409  # _IOW(0x94, 9, int) of linux/fs.h
-_COPY_BYTES = 8 << 20  # a fraction of a second on a slow disk, so a copy can be cancelled promptly
 _UNLISTED_BYTES_MAX = 1 << 20  # the journal would cost as much as such a copy
-_NO_REFLINK = frozenset(
-    {errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EBADF}
-)
 _NO_HARD_LINK = UNSUPPORTED | {errno.EMLINK, errno.EXDEV}
-_NO_COPY_RANGE = frozenset({errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EBADF})
 
 
 class Linked(Enum):
@@ -125,7 +117,7 @@ class GroupLinker:
 
     def link(self, source: str, name: str, dir_fd: int) -> bool:
         """Makes a reflink, else a hard link. False if the file needs a copy. Raises OSError or ChangedError."""
-        self._has_reflinks = self._has_reflinks and _reflink(source, name, dir_fd)
+        self._has_reflinks = self._has_reflinks and reflink(source, name, dir_fd)
         return self._has_reflinks or _hard_link(source, name, dir_fd)
 
 
@@ -188,7 +180,7 @@ def _link(
     if mode == "sym":
         target.symlink_to(source.absolute())
         return Linked.SYM
-    if mode in {"auto", "reflink"} and _reflink(source, target):
+    if mode in {"auto", "reflink"} and reflink(source, target):
         return Linked.REFLINK
     if (mode == "hard" or (mode == "auto" and not to_work_tree)) and _hard_link(source, target):
         if mode == "hard":
@@ -210,86 +202,3 @@ def _hard_link(source: Path | str, target: Path | str, dir_fd: int | None = None
             raise
         return False
     return True
-
-
-def _reflink(source: Path | str, target: Path | str, dir_fd: int | None = None) -> bool:
-    """Shares the blocks of a file; False where the file system cannot."""
-    if not sys.platform.startswith("linux"):
-        return False
-    import fcntl
-
-    fd = open_regular(source)
-    try:
-        new = _create(target, fd, dir_fd)
-        try:
-            fcntl.ioctl(new, _FICLONE, fd)
-        except OSError as error:
-            os.unlink(target, dir_fd=dir_fd)
-            if error.errno not in _NO_REFLINK:
-                raise
-            return False
-        else:
-            mark_written(new, Stamp.of_fd(new))
-        finally:
-            os.close(new)
-    finally:
-        os.close(fd)
-    return True
-
-
-def copy_file(source: Path, target: Path, progress: Callable[[int], None] | None = None) -> Stamp:
-    """Copies inside the kernel where it can; returns the source's stamp, equal before and after.
-
-    Raises:
-        ChangedError: the source changed meanwhile.
-    """
-    fd = open_regular(source)
-    try:
-        before = Stamp.of_fd(fd)
-        new = _create(target, fd)
-        try:
-            _copy_bytes(fd, new, before.size, progress)
-            mark_written(new, Stamp.of_fd(new))
-        except BaseException:
-            target.unlink()
-            raise
-        finally:
-            os.close(new)
-        if before.again(fd) != before:
-            target.unlink()
-            raise ChangedError(f"{str(source)!r} changed while it was copied")
-    finally:
-        os.close(fd)
-    return before
-
-
-def _create(target: Path | str, source_fd: int, dir_fd: int | None = None) -> int:
-    mode = 0o666 | (os.fstat(source_fd).st_mode & 0o111)
-    return os.open(
-        target, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode, dir_fd=dir_fd
-    )
-
-
-def _copy_bytes(fd: int, new: int, size: int, progress: Callable[[int], None] | None) -> None:
-    offset, has_range = 0, hasattr(os, "copy_file_range")
-    while offset < size:
-        if has_range:
-            try:
-                count = os.copy_file_range(fd, new, min(size - offset, _COPY_BYTES), offset, offset)
-            except OSError as error:
-                if error.errno not in _NO_COPY_RANGE:
-                    raise
-                count = 0  # old kernels also return 0 too early on some file systems
-            if count:
-                offset += count
-                if progress is not None:
-                    progress(count)
-                continue
-            has_range = False
-        block = os.pread(fd, min(_COPY_BYTES, size - offset), offset)
-        if not block:
-            return
-        write_all(new, block, offset)
-        offset += len(block)
-        if progress is not None:
-            progress(len(block))

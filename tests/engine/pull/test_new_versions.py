@@ -175,8 +175,8 @@ def test_a_users_symlink_to_an_unknown_file_is_not_replaced(node):
 
 KILLED_WHILE_COPYING = """
 import os, runpy
-from megalfs.engine.writing import link_file
-link_file._copy_bytes = lambda *_: os.kill(os.getpid(), 9)
+from megalfs.engine.disk import copying
+copying._copy_bytes = lambda *_: os.kill(os.getpid(), 9)
 runpy.run_module("megalfs", run_name="__main__")
 """
 

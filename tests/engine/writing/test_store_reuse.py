@@ -12,6 +12,7 @@ from helpers_store import MIB, make_store, published, random_bytes, safetensors_
 from manifests import bitfield_of
 
 from megalfs.engine.chunk.manifest import Manifest
+from megalfs.engine.disk.copying import reflink
 from megalfs.engine.disk.stamp import Stamp
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.protocol.bitfield import Bitfield, Run
@@ -19,7 +20,7 @@ from megalfs.engine.publish.publishing import publish_path
 from megalfs.engine.store import known_chunks
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
-from megalfs.engine.writing.link_file import _reflink, link_file
+from megalfs.engine.writing.link_file import link_file
 from megalfs.engine.writing.partial import Partial
 from megalfs.engine.writing.reuse import ReusePlan, chunk_file, copy, plan
 from megalfs.errors import CancelledByUserError, PolicyError, UsageError
@@ -209,7 +210,7 @@ def test_auto_copies_into_a_work_tree_and_links_between_stores(tmp_path: Path) -
     assert (tmp_path / "copy").stat().st_ino != source.stat().st_ino
     assert (tmp_path / "copy").stat().st_mode & 0o111
     linked = link_file(source, tmp_path / "linked", mode="auto", to_work_tree=False, replace=False)
-    assert linked.ino == source.stat().st_ino or _reflink(source, tmp_path / "probe")
+    assert linked.ino == source.stat().st_ino or reflink(source, tmp_path / "probe")
     assert (tmp_path / "linked").read_bytes() == OLD
 
 
@@ -255,7 +256,7 @@ def test_an_unsupported_link_mode_is_an_error(tmp_path: Path) -> None:
     source.write_bytes(b"content")
     try:
         link_file(source, tmp_path / "r", mode="reflink", to_work_tree=True, replace=False)
-        assert _reflink(source, tmp_path / "probe")
+        assert reflink(source, tmp_path / "probe")
     except UsageError as error:
         assert "no reflinks" in str(error)  # noqa: PT017 - which of the two depends on the file system
         assert not (tmp_path / "r").exists()

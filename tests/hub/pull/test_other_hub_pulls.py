@@ -302,7 +302,7 @@ def test_the_source_of_a_local_copy_may_be_replaced(tmp_path, hub, monkeypatch, 
     place = tmp_path / "job"
     pull(tmp_path, hub, dest=place)
     hub.add(NAME, {"new.bin": WEIGHTS})
-    monkeypatch.setattr(link_file, "_reflink", lambda *_: False)
+    monkeypatch.setattr(link_file, "reflink", lambda *_: False)
     owner = from_disk if step == "link_file" else link_file
     before(monkeypatch, owner, step, lambda: put(place / "old.bin", WEIGHTS[::-1]))
     pull(tmp_path, hub, dest=place)

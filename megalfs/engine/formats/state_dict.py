@@ -1,0 +1,70 @@
+"""Turns a trainer's tensors into the bytes of a safetensors file. It imports no torch: the caller has done that.
+
+The order depends only on types and names. So each tensor has the same offset in every step, and is aligned.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from megalfs.engine.formats.layout import Tensor
+from megalfs.engine.formats.safetensors import write_header
+from megalfs.errors import UsageError
+
+# By the name in torch, numpy and ml_dtypes: the name in safetensors, and the bytes of a number.
+_TYPES = {
+    "float64": ("F64", 8), "int64": ("I64", 8), "uint64": ("U64", 8), "complex64": ("C64", 8),
+    "float32": ("F32", 4), "int32": ("I32", 4), "uint32": ("U32", 4),
+    "bfloat16": ("BF16", 2), "float16": ("F16", 2), "int16": ("I16", 2), "uint16": ("U16", 2),
+    "int8": ("I8", 1), "uint8": ("U8", 1), "bool": ("BOOL", 1),
+    "float8_e4m3fn": ("F8_E4M3", 1), "float8_e5m2": ("F8_E5M2", 1), "float8_e8m0fnu": ("F8_E8M0", 1),
+    "float8_e4m3fnuz": ("F8_E4M3FNUZ", 1), "float8_e5m2fnuz": ("F8_E5M2FNUZ", 1),
+}  # fmt: skip
+
+
+def safetensors_parts(tensors: Mapping[str, Any]) -> Iterator[bytes | memoryview]:
+    """Yields the header, and then each tensor. Only one tensor at a time is copied from a GPU.
+
+    Raises:
+        UsageError: there is no tensor, or a value is none. It is raised before the header.
+    """
+    if not isinstance(tensors, Mapping) or not tensors:
+        raise UsageError("no tensors to publish", hint="pass a dict of tensors, such as model.state_dict()")
+    described = sorted(
+        (_describe(*each) for each in tensors.items()), key=lambda each: (-each[0], each[1].name)
+    )
+    yield write_header((tensor for _, tensor in described), {"format": "pt"})
+    for _, tensor in described:
+        if tensor.length:
+            yield _bytes_of(tensors[tensor.name])
+
+
+def _describe(name: object, value: Any) -> tuple[int, Tensor]:
+    if not isinstance(name, str) or name == "__metadata__" or name != name.encode(errors="replace").decode():
+        raise UsageError(f"{name!r} cannot be the name of a tensor")
+    if isinstance(value, np.ndarray | np.generic):
+        kind = value.dtype.name
+    elif not (kind := str(getattr(value, "dtype", ""))).startswith("torch."):
+        raise UsageError(f"{name!r} is no tensor of torch or numpy, but {type(value).__name__}")
+    elif hasattr(value, "full_tensor") or value.is_meta or str(value.layout) != "torch.strided":
+        raise UsageError(f"{name!r} is sharded, sparse or has no data", hint="gather a full state dict first")
+    if (known := _TYPES.get(kind.removeprefix("torch."))) is None:
+        raise UsageError(f"safetensors has no type for {name!r}, which is {kind}")
+    shape = tuple(map(int, value.shape))
+    return known[1], Tensor(name, known[0], shape, 0, known[1] * math.prod(shape))
+
+
+def _bytes_of(value: Any) -> memoryview:
+    if isinstance(value, np.ndarray | np.generic):
+        array = np.ascontiguousarray(
+            value, value.dtype.newbyteorder("<") if value.dtype.byteorder == ">" else None
+        )
+        return array.reshape(-1).view(np.uint8).data
+    flat = value.detach().cpu().resolve_conj().resolve_neg().reshape(-1).contiguous()
+    # numpy has no bfloat16. A tensor of one number counts as contiguous with any stride.
+    octets = flat.as_strided((flat.numel(),), (1,)).view(flat.new_empty(0).byte().dtype)
+    return memoryview(octets.numpy())

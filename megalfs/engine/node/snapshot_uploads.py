@@ -1,0 +1,36 @@
+"""Marks the snapshots that a node is sending, so that `publish --live` leaves them. Closes the removed ones."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.engine.store.snapshots import live_directory, mark_sent
+
+if TYPE_CHECKING:
+    from megalfs.engine.formats.ids import ManifestId
+    from megalfs.engine.node.node import PeerNode
+
+LOOK_S = 0.5
+
+
+async def watch_snapshots(node: PeerNode) -> None:
+    """Runs until it is cancelled."""
+    live = await asyncio.to_thread(live_directory, node.store.root)
+    sent: dict[ManifestId, int] = {}
+    while True:
+        await asyncio.sleep(LOOK_S)
+        before, sent, sending = sent, {}, list[Path]()
+        for driver in node.swarms.drivers():
+            manifest = driver.manifest
+            if (source := node.swarms.source(manifest.id)) is None or not source.path.is_relative_to(live):
+                continue
+            sent[manifest.id] = driver.totals.bytes_sent
+            is_uploading = any(peer.uploading for peer in driver.swarm.peers(node.now()))
+            if is_uploading or sent[manifest.id] != before.get(manifest.id):
+                sending.append(source.path)
+            else:
+                node.swarms.close_lost(manifest.oid)  # a deleted file keeps its space while it is open
+        for file in sending:
+            await asyncio.to_thread(mark_sent, live, file)
