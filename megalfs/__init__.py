@@ -7,6 +7,8 @@
     with megalfs.Node("weights/") as node:    # as `megalfs seed`
         ...
     megalfs.snapshot_download("org/model")    # as `huggingface_hub.snapshot_download`
+    megalfs.Publisher("policy")               # a trainer's weights, after each step
+    megalfs.follow("policy")                  # their paths on a server
 
 `pull_async` and `publish_async` are for programs with an event loop. Errors derive from `MegalfsError`. Names that are
 not in `__all__` may change in any release.
@@ -53,6 +55,7 @@ if TYPE_CHECKING:
         snapshot_download,
         snapshot_download_async,
     )
+    from megalfs.training import Publisher, follow
 
 __all__ = [
     "BusyError",
@@ -68,6 +71,7 @@ __all__ = [
     "PolicyError",
     "ProtocolError",
     "PublishedLink",
+    "Publisher",
     "PullSummary",
     "PulledFile",
     "Snapshot",
@@ -77,6 +81,7 @@ __all__ = [
     "Tensors",
     "UsageError",
     "__version__",
+    "follow",
     "hf_hub_download",
     "hf_hub_download_async",
     "publish",
@@ -92,6 +97,10 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Imports the slow modules (over a millisecond) on first use."""
+    if name in {"Publisher", "follow"}:
+        from megalfs import training
+
+        return getattr(training, name)
     if name in __all__:
         from megalfs import library, models
 

@@ -46,6 +46,7 @@ from megalfs.hub.pull.target import HfAccess
 
 if TYPE_CHECKING:
     from megalfs.engine.api import NodeInfo
+    from megalfs.engine.node.node import ServiceFactory
     from megalfs.engine.protocol.node_key import NodeKey
 
 __all__ = [
@@ -79,7 +80,7 @@ def listed(*given: Texts | None) -> tuple[str, ...]:
     return tuple(str(text) for texts in lists for text in texts)
 
 
-def _listed_keys(*given: Texts | None) -> tuple[str, ...]:
+def listed_keys(*given: Texts | None) -> tuple[str, ...]:
     """As `listed`, but refuses None: a key from an unset variable must not make a file public."""
     if any(each is None for each in given):
         raise ConfigError("a key is None", hint="pass a key, or leave the argument out")
@@ -114,19 +115,21 @@ def _share(layers: str | None, experts: str | None) -> Share:
     return Share(*chosen)
 
 
-def _seconds(value: float | str) -> float:
+def seconds_of(value: float | str) -> float:
+    """Reads seconds, or a string such as "5m"."""
     return parse_duration(value) if isinstance(value, str) else float(value)
 
 
 def _store(root: str | os.PathLike[str] | None) -> Store:
-    return Store(Root.open(_root_path(root), create=True))
+    return Store(Root.open(root_of(root), create=True))
 
 
-def _root_path(root: str | os.PathLike[str] | None) -> Path:
-    return root_path(os.environ) if root is None else _path(root)
+def root_of(root: str | os.PathLike[str] | None) -> Path:
+    """The given root, or that of the environment."""
+    return root_path(os.environ) if root is None else path_of(root)
 
 
-def _path(path: str | os.PathLike[str]) -> Path:
+def path_of(path: str | os.PathLike[str]) -> Path:
     """Expands `~`, as the shell does for a command, unless the path exists as it is written."""
     expanded = os.path.expanduser(path)  # noqa: PTH111 - that of Path raises for an unknown user
     return Path(path if expanded == os.fspath(path) or os.path.lexists(path) else expanded)
@@ -264,17 +267,17 @@ async def pull_async(
         share=share, discover=discover, link=link, listen=listen, advertise=advertise,
         limit_up=limit_up, limit_down=limit_down, trackers=listed(tracker) or None,
     )  # fmt: skip
-    trusted = _keys(_listed_keys(key, keys), root)
+    trusted = _keys(listed_keys(key, keys), root)
     options = PullOptions(
-        dest=None if dest is None else _path(dest),
+        dest=None if dest is None else path_of(dest),
         is_dest_directory=dest is not None and os.fspath(dest).endswith(os.sep),
         sources=_sources(listed(peer, peers), tracker, listed(origin, origins), trusted),
         force=force, delete=delete, is_dry=dry_run,
         listen=None if listen is None else settings.listen,
         proxies=proxies(os.environ),
-        wait_peers_s=WAIT_PEERS_S if wait_peers is None else _seconds(wait_peers),
-        wait_lost_s=WAIT_LOST_S if wait_peers is None else _seconds(wait_peers),
-        linger_s=_seconds(linger),
+        wait_peers_s=WAIT_PEERS_S if wait_peers is None else seconds_of(wait_peers),
+        wait_lost_s=WAIT_LOST_S if wait_peers is None else seconds_of(wait_peers),
+        linger_s=seconds_of(linger),
         schemes=[HfScheme(_hub_access(settings, include, exclude), _share(layers, experts))],
     )  # fmt: skip
     return await pull_here(_targets(target), options, settings, root=root, on_progress=on_progress)
@@ -306,7 +309,7 @@ def _keys(texts: Sequence[str], root: str | os.PathLike[str] | None) -> list[str
         return list(texts)
     from megalfs.git.repos.table import Repos
 
-    with closing(Repos(Root.open(_root_path(root), create=True))) as repos:
+    with closing(Repos(Root.open(root_of(root), create=True))) as repos:
         return [str(repos.nodes.names().get(text, text)) for text in texts]
 
 
@@ -323,7 +326,7 @@ async def pull_here(
 
     access = next(each.access for each in options.schemes if isinstance(each, HfScheme))
     include, exclude = access.include, access.exclude
-    with store_for_pull(lambda: _root_path(root), log.warning) as store:
+    with store_for_pull(lambda: root_of(root), log.warning) as store:
 
         def work(stop: asyncio.Event, tell: Progress) -> Coroutine[Any, Any, PullSummary]:
             return pull_targets(
@@ -341,6 +344,7 @@ def publish(
     path: str | os.PathLike[str],
     *,
     name: str | None = None,
+    live: bool = False,
     chunk_size: str | None = None,
     reader: Texts = (),
     readers: Texts = (),
@@ -354,6 +358,7 @@ def publish(
 
     Args:
         name: sign this name for it, so that peers can pull by name.
+        live: with `name`, serve a snapshot, so that the path may be overwritten or deleted at once.
         chunk_size: the average chunk size, such as "1M"; see `megalfs publish --help`.
         reader: the only keys (`did:key:...`) that may read it from now on. "all" makes it public again. By default the
             access list is unchanged.
@@ -367,7 +372,9 @@ def publish(
     Raises:
         MegalfsError: there is nothing to publish, or it cannot be read.
     """
-    place, patterns = _path(path), listed(exclude)
+    if live and name is None:
+        raise UsageError("live needs a name")
+    place, patterns = path_of(path), listed(exclude)
     total, hashed, current = _size_of(place, patterns, root), 0, place.name
 
     def begin(file: str) -> None:
@@ -385,11 +392,12 @@ def publish(
             store,
             place,
             name=name,
+            is_live=live,
             profile=None if chunk_size is None else Profile.sized(str(chunk_size)),
             peers=own_addresses(store.root, settings_with()),
             progress=add,
             at=begin,
-            readers=_readers(_keys(_listed_keys(reader, readers), root)),
+            readers=readers_of(listed_keys(reader, readers), root),
             exclude=patterns,
         )
 
@@ -398,7 +406,7 @@ def _size_of(path: Path, exclude: Sequence[str], root: str | os.PathLike[str] | 
     """As `size_of`, without the paths that were unpublished. Creates no root."""
     unpublished: frozenset[str] = frozenset()
     with suppress(NotFoundError):
-        unpublished = unpublished_paths(Root.open(_root_path(root), create=False))
+        unpublished = unpublished_paths(Root.open(root_of(root), create=False))
     return size_of(path, exclude, unpublished)
 
 
@@ -413,7 +421,7 @@ def unpublish(
     Raises:
         NotFoundError: nothing is published there.
     """
-    place = (path.absolute_path or path.path) if isinstance(path, PublishedLink) else _path(path)
+    place = (path.absolute_path or path.path) if isinstance(path, PublishedLink) else path_of(path)
     with _store(root) as store:
         result = unpublishing.unpublish(store, one_spelling(place))
         close_unpublished(store.root)
@@ -422,8 +430,9 @@ def unpublish(
     return list(result.files)
 
 
-def _readers(reader: Texts) -> list[NodeKey] | None:
-    texts = listed(reader)
+def readers_of(reader: Sequence[str], root: str | os.PathLike[str] | None) -> list[NodeKey] | None:
+    """Reads `reader=`. The result is None if it names no key, and empty for "all"."""
+    texts = _keys(reader, root)
     if "all" not in texts:
         return list(_read("allow_keys", texts)) or None
     if len(texts) > 1:
@@ -435,6 +444,7 @@ async def publish_async(
     path: str | os.PathLike[str],
     *,
     name: str | None = None,
+    live: bool = False,
     chunk_size: str | None = None,
     reader: Texts = (),
     readers: Texts = (),
@@ -443,7 +453,7 @@ async def publish_async(
     on_progress: Progress | None = None,
 ) -> PublishedLink:
     """As `publish`, for a program with an event loop."""
-    keys = _listed_keys(reader, readers)
+    keys = listed_keys(reader, readers)
 
     def work(stop: asyncio.Event, tell: Progress) -> Coroutine[Any, Any, PublishedLink]:
         def go_on(now: Snapshot) -> None:
@@ -455,6 +465,7 @@ async def publish_async(
             publish,
             path,
             name=name,
+            live=live,
             chunk_size=chunk_size,
             reader=keys,
             exclude=exclude,
@@ -504,7 +515,7 @@ class Node:
         """
         self.links: list[str] = []
         self.address = self.key = ""
-        self._paths = [_path(path) for path in paths]
+        self._paths = [path_of(path) for path in paths]
         self._exclude = listed(exclude)
         given = {
             "trackers": listed(tracker, trackers) or None, "discover": discover, "listen": listen,
@@ -527,7 +538,7 @@ class Node:
             return self
         for line in unknown_variable_warnings(os.environ):
             log.warning("%s", line)
-        root = Root.open(_root_path(self._root), create=True)
+        root = Root.open(root_of(self._root), create=True)
         running = root.processes.read_node()
         if running is None or running.owner == root.owner() or "listen" in self._given:
             info = self._start_own()
@@ -558,9 +569,13 @@ class Node:
             self.close()
             raise
 
+    def _services(self) -> list[ServiceFactory]:
+        from megalfs.git.lfs.service import git_services
+
+        return list(git_services())
+
     def _serve(self, ready: Future[NodeInfo]) -> None:
         from megalfs.engine.api import PULL_PORTS, run_node
-        from megalfs.git.lfs.service import git_services
 
         async def serve() -> None:
             loop, stop = asyncio.get_running_loop(), asyncio.Event()
@@ -574,7 +589,7 @@ class Node:
                 ports=None if self._settings.listen else PULL_PORTS,
                 on_ready=ready.set_result,
                 stop=stop,
-                services=git_services(),
+                services=self._services(),
             )
 
         try:

@@ -36,10 +36,11 @@ ALLOWED = {
     "cli": {"hub", "git", "keep", "send", *ENGINE, *BASICS},
     "library": {"hub", "git", "keep", *ENGINE, *BASICS},
     "models": {"library", "hub", *ENGINE, *BASICS},
+    "training": {"library", "hub", "keep", *ENGINE, *BASICS},
     "config": {*ENGINE[:3], "errors"},
     "errors": {"redact"},
     "__main__": {"cli"},
-    "__init__": {"library", "models", "errors", "version"},
+    "__init__": {"library", "models", "training", "errors", "version"},
 }
 # Imports that still point the wrong way. This list may only shrink.
 EXCEPTIONS = {

@@ -190,7 +190,14 @@ class KeepRoutes:
         if (version := successor()) is not None:
             self._lease(location, asked.who, version.oid)
         oid, path = (version.oid, version.path) if version else (asked.pinned, "")
-        return web.json_response(to_builtins(FollowAnswer(oid, path, state(), enough)))
+        node, is_withdrawn = self._node, location[1] in self._follower.withdrawn
+        named = node.settings.sources
+        sources = map(
+            str, (*named.peers, *named.trackers, *named.keys, *node.own_addresses(), node.key.public)
+        )
+        return web.json_response(
+            to_builtins(FollowAnswer(oid, path, state(), enough, is_withdrawn, list(sources)))
+        )
 
     def _lease(self, location: Location, who: str, oid: str) -> None:
         """Subscribes for `LEASE_S`, and pins a version."""

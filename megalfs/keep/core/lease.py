@@ -30,9 +30,16 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
 
 
 class FollowAnswer(Struct, frozen=True):
-    """The pinned version. `path` is "" unless the pin has moved."""
+    """The pinned version, and the state of its name.
+
+    Attributes:
+        path: "" unless the pin has moved.
+        sources: the node's peers, trackers and trusted keys, with its own addresses and key.
+    """
 
     pinned: str
     path: str
     state: Kept
     enough: dict[str, int]
+    is_withdrawn: bool
+    sources: list[str]

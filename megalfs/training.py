@@ -1,0 +1,363 @@
+"""The Python API from a trainer to its servers: `Publisher` publishes each step, and `follow` yields each version.
+
+Both use the node that runs on their root. If none runs, they start one in this process.
+"""
+# ruff: noqa: TID251 - an entry point: it reads the environment, and compares the clock with the times of files
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import shutil
+import threading
+import time
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+import msgspec
+from msgspec.structs import replace
+
+from megalfs.config import proxies
+from megalfs.engine.disk.files import map_os_errors, nonce
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.state_dict import safetensors_parts
+from megalfs.engine.node.local_node import post_machine, post_node, running_node
+from megalfs.engine.protocol.names import parse_name
+from megalfs.engine.publish.publishing import publish_link
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.engine.store.snapshots import NEXT, directory_of, locked, snapshots_in
+from megalfs.errors import (
+    BusyError,
+    ConfigError,
+    MegalfsError,
+    NotFoundError,
+    PolicyError,
+    SpaceError,
+    TemporaryError,
+    UsageError,
+    error_class,
+)
+from megalfs.keep.core.keep import parse_kept_name
+from megalfs.keep.core.lease import FOLLOW_PATH, LEASE_S, FollowAnswer, FollowRequest
+from megalfs.library import (
+    Node,
+    PublishedLink,
+    Texts,
+    listed,
+    listed_keys,
+    path_of,
+    readers_of,
+    root_of,
+    seconds_of,
+    settings_with,
+)
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import ServiceFactory
+
+__all__ = ["Publisher", "follow"]
+
+log = logging.getLogger(__name__)
+StrPath = str | os.PathLike[str]
+
+WEIGHTS = "model.safetensors"
+QUIET_S = 5.0  # a released node polls every 4 s
+ASK_S_MAX = 60.0
+RETRY_S = 0.1
+
+
+class _KeepingNode(Node):
+    """A node that also keeps names, as that of `megalfs node start` does."""
+
+    def _services(self) -> list[ServiceFactory]:
+        from megalfs.hub.pull.target import HfAccess
+        from megalfs.keep.fleet import FleetService
+        from megalfs.keep.holders import VersionsService
+        from megalfs.keep.keeper import Keeper
+        from megalfs.keep.kept_models import HubNames
+
+        access = HfAccess.of(os.environ, self._settings.hub_upstream, proxies=proxies(os.environ))
+        return [
+            *super()._services(),
+            lambda node: Keeper(node, HubNames(node, access)),
+            FleetService,
+            VersionsService,
+        ]
+
+    def add_sources(self, peers: Sequence[str], trackers: Sequence[str], keys: Sequence[str]) -> set[str]:
+        """Adds sources to those of the settings. Returns them as a `FollowAnswer` spells them."""
+        given = settings_with(peers=peers, trackers=trackers, trusted_keys=keys)
+        self._settings = replace(
+            self._settings,
+            peers=tuple(dict.fromkeys([*given.peers, *self._settings.peers])),
+            trusted_keys=given.trusted_keys | self._settings.trusted_keys,
+        )
+        return set(map(str, (*given.peers, *given.trackers, *given.trusted_keys)))
+
+    @property
+    def is_own(self) -> bool:
+        """Whether it runs in this process."""
+        return self._thread is not None
+
+
+class Publisher:
+    """Publishes a trainer's weights under a name after each step; as `megalfs publish --name NAME --live`.
+
+        with megalfs.Publisher("policy") as publisher:
+            publisher.push(model.state_dict())
+
+    Attributes:
+        address, key: of the node that serves the steps. Servers need them as `peer` and `key`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        files: StrPath | Iterable[StrPath] = (),
+        reader: Texts = (),
+        tracker: Texts = (),
+        listen: str | None = None,
+        advertise: str | None = None,
+        limit_up: int | str | None = None,
+        linger: float | str = 60.0,
+        root: StrPath | None = None,
+    ) -> None:
+        """
+        Args:
+            files: published beside the weights in every version, such as `config.json`. A directory stands for its
+                files, except for hidden ones and weights.
+            reader: the only keys that may read the steps, as for `publish`. By default they are those of the last step.
+            linger: how long `close` waits at most for machines that fetch the last step from this process.
+            tracker, listen, advertise, limit_up: as for `Node`.
+        """
+        self.name = parse_name(name)
+        self.address = self.key = ""
+        self._files = [path_of(each) for each in ([files] if isinstance(files, str | os.PathLike) else files)]
+        self._readers = listed_keys(reader)
+        self._linger_s = seconds_of(linger)
+        self._root = Root.open(root_of(root), create=True)
+        self._node = _KeepingNode(
+            tracker=tracker, listen=listen, advertise=advertise, limit_up=limit_up, root=self._root.path
+        )
+        self._pushed_at = 0.0
+
+    def start(self) -> Self:
+        """Starts serving, unless a node of this root does that already. `with` and `push` call it."""
+        if not self.key:
+            self._node.start()
+            self.address, self.key = self._node.address, self._node.key
+        return self
+
+    def push(self, state_dict: Mapping[str, Any], *, reader: Texts = ()) -> PublishedLink:
+        """Writes tensors of torch or numpy as `model.safetensors`, and publishes that as the name's next version.
+
+        The tensors may change as soon as it returns. It does not wait for receivers.
+
+        Args:
+            reader: replaces the readers from this step on.
+
+        Raises:
+            UsageError: a value is no tensor, or safetensors lacks its type. The last version stays.
+        """
+        keys = listed_keys(reader) or self._readers
+        readers, peers = readers_of(keys, self._root.path), (HostPort.parse(self.start().address),)
+        directory = directory_of(self._root, self.name)
+        with locked(directory, NEXT), Store(self._root) as store:
+            try:
+                self._write(state_dict, directory / NEXT)
+                published = publish_link(
+                    store, directory / NEXT, name=self.name, is_live=True, readers=readers, peers=peers
+                )
+            finally:
+                shutil.rmtree(directory / NEXT, ignore_errors=True)
+        self._readers, self._pushed_at = keys, time.time()
+        return published
+
+    def _write(self, state_dict: Mapping[str, Any], folder: Path) -> None:
+        shutil.rmtree(folder, ignore_errors=True)  # left by a killed trainer
+        with map_os_errors(f"cannot write the step in {str(folder)!r}"):
+            folder.mkdir()
+            with (folder / WEIGHTS).open("wb") as file:
+                file.writelines(safetensors_parts(state_dict))
+        for path in self._files:
+            with map_os_errors(f"cannot publish {str(path)!r}"):
+                for source in filter(_is_beside_weights, sorted(path.iterdir())) if path.is_dir() else [path]:
+                    if (folder / source.name).exists():
+                        raise UsageError(f"the version would have two files named {source.name!r}")
+                    shutil.copyfile(source, folder / source.name)
+
+    def close(self) -> None:
+        """Stops this process's node, once it has sent nothing for 5 s. The steps stay for the root's next node."""
+        until = time.monotonic() + self._linger_s
+        try:
+            while self._node.is_own and time.monotonic() < until and self._is_sending():
+                time.sleep(0.1)
+        finally:
+            self._node.close()
+            self.address = self.key = ""
+
+    def _is_sending(self) -> bool:
+        times = [self._pushed_at]
+        for snapshot in snapshots_in(directory_of(self._root, self.name)):
+            with suppress(OSError):
+                times.append(snapshot.sent_mark.stat().st_mtime)
+        return time.time() < max(times) + QUIET_S
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is not None:
+            self._linger_s = 0.0
+        self.close()
+
+
+def _is_beside_weights(path: Path) -> bool:
+    """A loader would prefer the starting model's shards, and an optimizer's state is not for servers."""
+    weights = (
+        ".safetensors",
+        ".bin",
+        ".pt",
+        ".pth",
+        ".gguf",
+        ".h5",
+        ".msgpack",
+        ".onnx",
+        ".distcp",
+        ".index.json",
+    )
+    return path.is_file() and not path.name.startswith(".") and not path.name.endswith(weights)
+
+
+def follow(
+    name: str,
+    *,
+    peer: Texts = (),
+    tracker: Texts = (),
+    key: Texts = (),
+    wait: float | str | None = None,
+    root: StrPath | None = None,
+) -> Generator[Path, None, None]:
+    """Yields the path of a name's newest version, and then of each newer one when it is here.
+
+    Versions that arrive while the loop's body runs are skipped, except for the last. A path stays until the loop asks
+    for the next one and gets it. The loop waits for a name that is not published yet.
+
+    Args:
+        peer, tracker, key: sources and trusted publishers besides those of the settings. A node that already runs uses
+            its own.
+        wait: end the loop when no version has come for this long; seconds, or a string such as "5m".
+
+    Raises:
+        ConfigError: a node runs already, and its settings lack `peer`, `tracker` or `key`.
+        PolicyError, SpaceError: the first version has an untrusted key, or does not fit. Later failures are logged.
+    """
+    node = _KeepingNode(tracker=tracker, root=root)
+    sources = node.add_sources(listed(peer), listed(tracker), listed_keys(key))
+    lease = _Lease(parse_kept_name(name), node, sources, root)
+    return _versions(lease, math.inf if wait is None else seconds_of(wait))
+
+
+def _versions(lease: _Lease, wait_s: float) -> Generator[Path, None, None]:
+    with closing(lease):
+        while (path := lease.next(wait_s)) is not None:
+            yield path
+
+
+class _Lease:
+    """The subscription of one loop. A thread renews it while the loop's body runs."""
+
+    def __init__(self, name: str, own: _KeepingNode, sources: set[str], root: StrPath | None) -> None:
+        self._request = FollowRequest(name=name, who=f"follow-{os.getpid()}-{nonce()}")
+        self._own = own
+        self._sources = sources
+        self._root = root_of(root)
+        self._may_use_machine = root is None and "MEGALFS_ROOT" not in os.environ and not sources
+        self._has_answer = False
+        self._warning = ""
+        self._turn = threading.Lock()  # a late renewal would move the pin back
+        self._closed = threading.Event()
+        self._renewal = threading.Thread(target=self._renew, name="megalfs-follow", daemon=True)
+
+    def next(self, wait_s: float) -> Path | None:
+        """Moves the pin to the next version. Returns None if none comes in time."""
+        until = time.monotonic() + wait_s
+        while True:
+            left_s = max(0.0, until - time.monotonic())
+            try:
+                answer = self._ask(moves=True, wait_s=min(left_s, ASK_S_MAX))
+            except NotFoundError:
+                with suppress(BusyError):  # another rank was faster
+                    self._own.start()
+                    continue
+            except TemporaryError as error:
+                if not self._has_answer:
+                    error.hint = "follow needs a node of this release that megalfs node start runs, or none"
+                    raise
+                self._warn(error.line)
+            else:
+                self._check(answer)
+                if answer.path:
+                    return Path(answer.path)
+            if time.monotonic() >= until:
+                return None
+            self._closed.wait(RETRY_S)
+
+    def _check(self, answer: FollowAnswer) -> None:
+        if not self._has_answer:
+            self._has_answer = True
+            self._renewal.start()
+            if lacking := ", ".join(sorted(self._sources.difference(answer.sources))):
+                raise ConfigError(
+                    f"the node that runs here does not use {lacking}",
+                    hint="add that to its peers, trackers or trusted_keys, or pass another root",
+                )
+        if (state := answer.state).state != "failed":
+            return
+        is_lasting = state.code in {PolicyError.exit_code, SpaceError.exit_code} and not answer.is_withdrawn
+        if is_lasting and not answer.pinned:
+            raise error_class(state.code)(f"{state.name}: {state.why}")
+        self._warn(state.why)
+
+    def _warn(self, text: str) -> None:
+        if text != self._warning:
+            self._warning = text
+            log.warning("waiting for %s: %s", self._request.name, text)
+
+    def _ask(self, *, moves: bool, wait_s: float = 0.0) -> FollowAnswer:
+        """Raises NotFoundError if no node runs."""
+        with self._turn:
+            body = msgspec.to_builtins(replace(self._request, moves=moves, wait_s=wait_s))
+            try:
+                root = Root.open(self._root, create=False)
+                post = partial(post_node, root, running_node(root))
+            except NotFoundError:
+                if not self._may_use_machine:
+                    raise
+                post = partial(post_machine, settings_with())
+            answer = msgspec.convert(post(FOLLOW_PATH, timeout_s=ASK_S_MAX, body=body), FollowAnswer)
+            self._request = replace(self._request, pinned=answer.pinned, enough=answer.enough)
+            return answer
+
+    def _renew(self) -> None:
+        while not self._closed.wait(LEASE_S / 6):
+            with suppress(MegalfsError):
+                self._ask(moves=False)
+
+    def close(self) -> None:
+        """Removes the pin. The name stays followed until the lease ends, so the last path outlasts a `break`."""
+        self._closed.set()
+        try:
+            if self._has_answer:
+                self._renewal.join()
+                self._request = replace(self._request, pinned="")
+                with suppress(MegalfsError):
+                    self._ask(moves=False)
+        finally:
+            self._own.close()

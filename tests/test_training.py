@@ -1,0 +1,104 @@
+"""`megalfs.Publisher` and `megalfs.follow`, with numpy. tests/heavy has torch."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import numpy as np
+import pytest
+from processes import ask, environment, wait_until
+from safetensors.numpy import load_file
+
+import megalfs
+from megalfs.engine.protocol.signing import SigningKey
+
+STRANGER = str(SigningKey(bytes(32)).public)
+
+
+@pytest.fixture
+def publisher(tmp_path, monkeypatch):
+    for name, value in environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:0"}).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "start").mkdir()
+    for name in ("config.json", "model-1.safetensors", "model.safetensors.index.json", ".env"):
+        (tmp_path / "start" / name).write_text("{}")
+    with megalfs.Publisher("policy", files="start", root="trainer", linger=0) as made:
+        yield made
+
+
+def step(number):
+    return {"step": np.array([number])}
+
+
+def number_at(path):
+    return load_file(path / "model.safetensors")["step"][0]
+
+
+def following(publisher, **more):
+    return closing(
+        megalfs.follow("policy", **{"peer": publisher.address, "key": publisher.key, "root": "gpu"} | more)
+    )
+
+
+def test_tensors_arrive_in_a_file_that_does_not_depend_on_their_order(publisher):
+    tensors = {
+        "b": np.arange(3, dtype=np.uint8), "transposed": np.arange(6, dtype=np.float16).reshape(2, 3).T,
+        "big-endian": np.arange(4, dtype=">i4"), "scalar": np.float64(2), "empty": np.zeros((0, 2), bool),
+    }  # fmt: skip
+    assert publisher.push(tensors).oid == publisher.push(dict(reversed(tensors.items()))).oid
+    with following(publisher) as versions:
+        path = next(versions)
+    assert sorted(each.name for each in path.iterdir()) == ["config.json", "model.safetensors"]
+    read = load_file(path / "model.safetensors")
+    assert {name: (each.dtype.name, each.tolist()) for name, each in read.items()} == {
+        name: (each.dtype.name, each.tolist()) for name, each in tensors.items()
+    }
+
+
+@pytest.mark.parametrize("bad", [{}, {"a": [1]}, {"a": np.array(["x"])}, {1: np.zeros(1)}])
+def test_a_bad_state_dict_leaves_the_last_version(publisher, bad):
+    publisher.push(step(1))
+    with pytest.raises(megalfs.UsageError):
+        publisher.push(bad)
+    with closing(megalfs.follow("policy", root="trainer")) as versions:
+        assert number_at(next(versions)) == 1
+
+
+def test_follow_pins_a_version_until_the_next_and_skips_overtaken_ones(publisher, tmp_path, monkeypatch):
+    monkeypatch.setenv("MEGALFS_KEEP_GRACE", "0s")
+    publisher.push(step(1))
+    link = tmp_path / "gpu" / "models" / "policy"
+    with following(publisher) as versions:
+        first = next(versions)
+        for number in (2, 3, 4):
+            oid = str(publisher.push(step(number)).oid)[:12]
+            wait_until(lambda oid=oid: link.resolve().name == oid, "the machine follows meanwhile")
+        wait_until(lambda: len(list(first.parent.iterdir())) == 2, "the steps in between are removed")
+        assert number_at(first) == 1
+        assert number_at(next(versions)) == 4
+        wait_until(lambda: not first.exists(), "the pin has moved")
+
+
+def test_follow_waits_for_a_name_and_ends_after_wait(publisher):
+    with following(publisher, wait=0.2) as versions:
+        assert list(versions) == []
+
+
+def test_follow_refuses_an_untrusted_key_and_sources_that_a_running_node_lacks(publisher):
+    publisher.push(step(1))
+    with following(publisher, key=STRANGER) as versions, pytest.raises(megalfs.PolicyError):
+        next(versions)
+    with following(publisher, key=STRANGER, root="trainer") as versions, pytest.raises(megalfs.ConfigError):
+        next(versions)
+
+
+def test_readers_stay_until_a_push_changes_them(publisher):
+    pushed = [
+        publisher.push(step(1), reader=STRANGER),
+        publisher.push(step(2)),
+        publisher.push(step(3), reader="all"),
+    ]
+    assert [ask(publisher.address, f"/v1/file/{each.oid}").status for each in pushed] == [404, 404, 200]
+    megalfs.unpublish(pushed[-1], root="trainer")
+    assert ask(publisher.address, f"/v1/file/{pushed[-1].oid}").status == 404
