@@ -1,0 +1,123 @@
+"""A real trainer and transformers servers. TORCH_ENV may name an environment of this Python that has both libraries."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from processes import REPOSITORY, Running, ask, free_port, wait_until
+from real.parts import TRANSFORMERS, fetch
+
+STEPS = 30
+START_S_MAX = 300.0
+
+TYPES = """
+import megalfs, torch
+from safetensors.torch import load_file
+torch.manual_seed(1)
+names = "float64 float32 float16 bfloat16 float8_e4m3fn float8_e5m2 int64 int32 int16 int8 uint8 bool".split()
+tensors = {name: (9 * torch.rand(3, 5)).to(getattr(torch, name)).T for name in names}
+tensors |= {"scalar": torch.tensor(2.5), "empty": torch.zeros(0, 3), "strided": torch.arange(9.0)[4::7]}
+tensors |= {"parameter": torch.nn.Parameter(torch.rand(4)), "tied": tensors["float32"]}
+with megalfs.Publisher("policy", linger=0) as publisher:
+    publisher.push(tensors)
+    for path in megalfs.follow("policy"):
+        read = load_file(path / "model.safetensors")
+        break
+assert read.keys() == tensors.keys()
+for name, each in tensors.items():
+    assert read[name].dtype == each.dtype and torch.equal(read[name].double(), each.double()), name
+"""
+
+
+@pytest.fixture
+def python(new_node):
+    """Starts a program with torch, on the root of a node."""
+    environment = Path(os.environ.get("TORCH_ENV") or fetch(TRANSFORMERS).parent)
+    (libraries,) = environment.glob("lib/python*/site-packages")
+
+    def start(node, *argv, port=0):
+        more = {
+            "PYTHONPATH": f"{REPOSITORY}:{libraries}", "MEGALFS_ROOT": str(node.root), "OMP_NUM_THREADS": "1",
+            "MEGALFS_LISTEN": f"127.0.0.1:{port}", "HF_HUB_OFFLINE": "1",
+        }  # fmt: skip
+        out, err = (node.directory / f"program-{len(node.started)}.{suffix}" for suffix in ("out", "err"))
+        with out.open("wb") as stdout, err.open("wb") as stderr:
+            process = subprocess.Popen(
+                [sys.executable, *argv],
+                env=node.environ | more,
+                stdin=subprocess.PIPE,
+                stdout=stdout,
+                stderr=stderr,
+            )
+        node.started.append(running := Running(process, out, err))
+        started.append(process)
+        return running
+
+    started = []
+    yield start
+    for process in started:
+        process.stdin.close()
+
+
+def last_record(program, is_wanted):
+    def is_there():
+        assert program.process.poll() is None, program.err
+        return bool(program.records) and is_wanted(program.records[-1])
+
+    wait_until(is_there, f"an answer in {program.out_path}", timeout_s=START_S_MAX)
+    return program.records[-1]
+
+
+def test_safetensors_reads_every_type_of_torch_back(megalfs, python):
+    done = python(megalfs, "-c", TYPES).wait(timeout_s=START_S_MAX)
+    assert done.code == 0, done.err
+
+
+def test_thirty_steps_with_kills_and_a_late_joiner(new_node, python):
+    """One server has a node beside it, which is killed. The late one has its node inside. The trainer is killed too."""
+    head, early, late, port = new_node("head"), new_node("early"), new_node("late"), free_port()
+    training = REPOSITORY / "bench" / "live_trainer.py", "tiny"
+    trainer = python(head, *training, port=port)
+    peer, key = f"127.0.0.1:{port}", last_record(trainer, bool)["key"]
+    serving = Path(__file__).with_name("live_server.py"), peer, key
+    early.environ |= {"MEGALFS_PEERS": peer, "MEGALFS_TRUSTED_KEYS": key}
+    node = early.serve("node", "start", "--addr", "127.0.0.1:0")
+    servers, pushed = [python(early, *serving)], []
+
+    def wait_for(server):
+        served = last_record(server, lambda record: record["sha256"] == pushed[-1])
+        answer = json.loads(ask(f"127.0.0.1:{served['port']}", "/hello").body)
+        assert (answer["sha256"], len(answer["tokens"])) == (pushed[-1], 4)
+
+    for step in range(1, STEPS + 1):
+        os.write(trainer.process.stdin.fileno(), b"%d\n" % step)
+        pushed.append(
+            last_record(trainer, lambda record: record.get("sha256") not in (None, *pushed))["sha256"]
+        )
+        if step == 8:
+            node.kill()
+            early.serve("node", "start", "--addr", "127.0.0.1:0")
+        elif step == 13:
+            servers.append(python(late, *serving))
+        elif step == 21:
+            trainer.kill()
+            trainer = python(head, *training, port=port)
+            last_record(trainer, bool)
+        for server in servers if step % 5 == 0 or step == 21 else ():
+            wait_for(server)
+    for server in servers:
+        assert all(each["file"] == each["sha256"] for each in server.records)
+        numbers = [pushed.index(each["sha256"]) for each in server.records]
+        assert numbers == sorted(set(numbers)), "each is the trainer's, and none goes back"
+    assert pushed.index(servers[1].records[0]["sha256"]) >= 12, (
+        "the late joiner begins with a current version"
+    )
+    wait_until(
+        lambda: len(list(early.root.glob("models/.versions/policy/*"))) <= 3, "old versions are removed"
+    )
+    assert len(list(head.root.glob("live/*/*/*/model.safetensors"))) <= 6
