@@ -42,6 +42,7 @@ EXAMPLES = {
     "config show": "megalfs config show --defaults > ~/.config/megalfs/config.toml",
     "doctor": "megalfs doctor",
     "drop": "megalfs drop minilm",
+    "csi": "megalfs csi namespaces.json --node-name gpu1",
     "fleet": "megalfs fleet --wait 1h llama",
     "gc": "megalfs gc --dry-run",
     "info": "megalfs info model.safetensors",

@@ -25,7 +25,18 @@ exit codes: 0 ok, 1 unexpected, 2 usage, 3 not found, 4 integrity,
 """
 COMMAND_GROUPS = {
     "move files": ("pull", "seed", "send", "receive", "publish", "unpublish"),
-    "run a cluster": ("cluster", "join", "node", "tracker", "keep", "drop", "versions", "rollout", "fleet"),
+    "run a cluster": (
+        "cluster",
+        "join",
+        "node",
+        "tracker",
+        "keep",
+        "drop",
+        "versions",
+        "rollout",
+        "fleet",
+        "csi",
+    ),
     "look after this machine": (
         "status",
         "ls",

@@ -47,6 +47,7 @@ FAMILIES = {
     "keep": ("keep", "drop"),
     "versions": ("versions", "rollout"),
     "fleet": ("fleet",),
+    "csi": ("csi",),
     "inspect": ("ls", "list", "info", "verify", "repair", "gc", "rm", "pin", "unpin", "doctor"),
     "auth": ("auth",),
     "persona": ("persona",),

@@ -1,0 +1,1 @@
+"""Kept models as Kubernetes volumes: a node plugin of the Container Storage Interface (CSI)."""

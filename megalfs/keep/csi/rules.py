@@ -1,0 +1,41 @@
+"""Which namespaces may use which names. The operator's file is JSON; a namespace that it lacks may use none.
+
+{"serving": ["llama-*", "hf://openai-community/*"], "team-*": ["embedder"]}
+"""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from megalfs.engine.formats.text import decode_text
+from megalfs.errors import ConfigError, NotAuthorisedError
+from megalfs.keep.core.keep import typed_name
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def read_rules(path: Path) -> dict[str, list[str]]:
+    """The patterns of names, by pattern of namespace. Raises ConfigError."""
+    try:
+        return msgspec.json.decode(decode_text(path.read_bytes()), type=dict[str, list[str]])
+    except (OSError, UnicodeDecodeError, msgspec.MsgspecError, RecursionError) as error:
+        raise ConfigError(
+            f"cannot read the rules in {str(path)!r}: {error}",
+            hint='{"NAMESPACE": ["NAME", ...]} is expected',
+        ) from error
+
+
+def check_rules(path: Path, namespace: str, name: str) -> None:
+    """Raises NotAuthorisedError unless a namespace may use a kept name. Reads the file each time."""
+    typed = typed_name(name)
+    for namespaces, patterns in read_rules(path).items():
+        if fnmatchcase(namespace, namespaces) and any(fnmatchcase(typed, each) for each in patterns):
+            return
+    raise NotAuthorisedError(
+        f"the namespace {namespace!r} may not use {typed!r}",
+        hint="the operator allows it in the chart's value `namespaces`",
+    )
