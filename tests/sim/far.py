@@ -174,7 +174,7 @@ class Far:
 
         def arrived(size: int) -> None:
             pipe.measured(self._round_trip_s)
-            trials.start_with(pipe.first_connections())
+            trials.start_for(pipe)
             trials.arrived(size, busy=len(node.incoming), round_trip_s=pipe.round_trip_s, now=node.clock.now)
             counts.append(trials.count)
             if trials.count != pipe.connections:

@@ -244,6 +244,18 @@ def wait_for_bytes(sock: socket.socket | TlsSocket, count: int, timeout_s: float
     return bool(events)
 
 
+def gather_bytes(sock: socket.socket | TlsSocket) -> int:
+    """The most bytes that a reader should wait for: a quarter of the receive buffer.
+
+    Linux answers a higher low-water mark by clamping the receive window to it, which can throttle a long link for good.
+    """
+    try:
+        with socket.fromfd(sock.fileno(), socket.AF_INET, socket.SOCK_STREAM) as same:
+            return same.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 4
+    except OSError:  # it is closed
+        return 1
+
+
 def bytes_waiting(sock: socket.socket | TlsSocket) -> int:
     """The number of bytes that the kernel has received and no thread has read."""
     try:

@@ -24,7 +24,7 @@ WINDOW_ROUND_TRIPS: Final = 4
 CONNECTION_BYTES: Final = 3 * MIB // 2
 """What one connection should carry in a round trip. With Linux's default send buffer, it carries 2.5 MB at most."""
 FIRST_CONNECTIONS_MAX: Final = 8
-"""More connections that start together overflow the link's queue."""
+"""Each lane costs a thread and its buffers at both ends."""
 
 RANGE_S: Final = 0.5
 """The duration of a range from a near origin. A slow origin then delivers the start of a file first."""
@@ -111,8 +111,12 @@ class ConnectionTrials:
         self._changed_at = self._resumes_at = self._arrived_at = self._refused_at = -math.inf
         self._bytes = self._arrivals = self._busy = 0
 
+    def start_for(self, pipe: Pipe) -> None:
+        """Raises the count at the start, once the round trip is known. Twice the lanes, since ranges leave gaps."""
+        self.start_with(2 * pipe.first_connections())
+
     def start_with(self, count: int) -> None:
-        """Raises the count at the start, once the round trip is known."""
+        """Raises the count at the start."""
         if self._fewest < count <= self._most and self._refused_at == -math.inf:
             self._fewest, self.count = count, max(count, self.count)
 

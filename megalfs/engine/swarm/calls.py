@@ -213,8 +213,8 @@ class Calls:
 
     async def ask_ahead(
         self, place: HostPort, service: str, question: Struct, shape: type[Found]
-    ) -> tuple[NodeKey, Found]:
-        """As `ask_with_key`, but a round trip sooner if the node must be dialled. The call may arrive twice."""
+    ) -> tuple[Session, Found]:
+        """As `ask_with_session`, but a round trip sooner if the node must be dialled. The call may arrive twice."""
         ahead = AheadCall(place, self._call(service, question))
         self._ahead[ahead.call.number] = ahead
         try:
@@ -222,7 +222,7 @@ class Calls:
         finally:
             del self._ahead[ahead.call.number]
         sent = ahead if ahead.session is session else None
-        return session.key, _decoded(session, await self._exchange(session, ahead.call, sent=sent), shape)
+        return session, _decoded(session, await self._exchange(session, ahead.call, sent=sent), shape)
 
     def ahead_for(self, place: HostPort) -> list[AheadCall]:
         """The calls to send right after our hello. The caller sets their `session`."""

@@ -231,11 +231,6 @@ class Peers:
                 return session
         return None
 
-    def is_far(self, place: HostPort) -> bool:
-        """Whether a connected node is so far that handshakes take longer than a short file."""
-        session = self._session_at(place)
-        return session is not None and session.pipe.first_connections() > 0
-
     def _dialled(self, place: tuple[str, int], task: asyncio.Task[Session]) -> None:
         self._dialling.pop(place, None)
         self._silent.pop(place, None)

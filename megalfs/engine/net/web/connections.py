@@ -98,7 +98,7 @@ class Share:
         with _lock:
             pipe = self._host.pipe
             pipe.measured(seconds)
-            self._host.trials.start_with(pipe.first_connections())
+            self._host.trials.start_for(pipe)
 
     def arrived(self, size: int) -> None:
         """Counts bytes of an answer."""

@@ -27,7 +27,7 @@ from msgspec import Struct, field
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net import reach, socks
 from megalfs.engine.net.peer.certificates import ALPN_HTTP, client_context, key_of
-from megalfs.engine.net.sockets import bytes_waiting, send_at_once, wait_for_bytes
+from megalfs.engine.net.sockets import bytes_waiting, gather_bytes, send_at_once, wait_for_bytes
 from megalfs.engine.net.tls_socket import RECEIVE_BYTES, TlsSocket, system_context
 from megalfs.engine.net.web.idle import idle
 from megalfs.engine.net.web.proxy import Proxy
@@ -162,12 +162,10 @@ class _Response(http.client.HTTPResponse):
         view = memoryview(b).cast("B")
         # Buffers may hold the next bytes already. Wait only for bytes that have certainly not been received.
         count = min(len(view), (self.length or 0) - RECEIVE_BYTES - GATHER_BYTES_MIN)
-        if (
-            count >= GATHER_BYTES_MIN
-            and not self.isclosed()
-            and not wait_for_bytes(self._socket, count, GATHER_S)
-        ):
-            view = view[: max(1, bytes_waiting(self._socket))]
+        if count >= GATHER_BYTES_MIN and not self.isclosed():
+            awaited = min(count, gather_bytes(self._socket))
+            if not wait_for_bytes(self._socket, awaited, GATHER_S) or awaited < count:
+                view = view[: max(1, bytes_waiting(self._socket))]
         return super().readinto(view)
 
 

@@ -38,6 +38,7 @@ from megalfs.errors import (
 )
 
 if TYPE_CHECKING:
+    from megalfs.engine.net.peer.session import Session
     from megalfs.engine.store.root import Root
     from megalfs.engine.swarm.calls import Calls
 
@@ -197,13 +198,13 @@ class Offers:
         seeded = peer.seeds()
         async with self._slots:
             try:
-                key, held = await _ask_held(
+                session, held = await _ask_held(
                     self._calls, peer.address, self.oid, wants_manifest=not self.offers()
                 )
                 peer.readers = None if held.readers is None else list(map(NodeKey, held.readers))
                 if peer.readers is not None:
                     await self._restricted(peer.address, peer.readers)
-                peer.offers, peer.encoded = _offers_of(peer.address, key, held), held.encoded
+                peer.offers, peer.encoded = _offers_of(peer.address, session, held), held.encoded
                 peer.answer, peer.error = PeerAnswer.OFFERS, None
             except NotFoundError as error:
                 peer.answer, peer.error, peer.offers = PeerAnswer.NOT_FOUND, error, []
@@ -311,19 +312,19 @@ async def ask_offers(calls: Calls, peer: HostPort, oid: Oid) -> list[Offer]:
 
 async def _ask_held(
     calls: Calls, peer: HostPort, oid: Oid, *, wants_manifest: bool = False
-) -> tuple[NodeKey, Held]:
+) -> tuple[Session, Held]:
     ask = partial(calls.ask_ahead, peer, "offers", WantedBlob(oid.raw, wants_manifest), Held)
     try:
-        key, held = await ask()
+        session, held = await ask()
     except DisconnectedError:  # one corrupt lane ends a session, although its peer is still there
-        key, held = await ask()
+        session, held = await ask()
     if held.ready_s:
         retry_s = min(max(held.ready_s, RETRY_S_MIN), NOT_YET_S_MAX)
         raise NotYetError(f"{peer} is still hashing its files", retry_s=retry_s)
-    return key, held
+    return session, held
 
 
-def _offers_of(peer: HostPort, key: NodeKey, held: Held) -> list[Offer]:
+def _offers_of(peer: HostPort, session: Session, held: Held) -> list[Offer]:
     return [
         Offer(
             ManifestId.parse(each.manifest),
@@ -332,7 +333,8 @@ def _offers_of(peer: HostPort, key: NodeKey, held: Held) -> list[Offer]:
             tuple(map(ManifestSignature.parse, each.signatures[:SIGNATURES_MAX])),
             each.has_states,
             each.is_complete,
-            key,
+            session.key,
+            is_far=session.pipe.first_connections() > 0,
         )
         for each in held.manifests[:OFFERS_PER_PEER_MAX]
     ]

@@ -153,6 +153,8 @@ class Stay(Struct, frozen=True):
 
 def small_step(view: PullView) -> StreamBlob | Wait | None:
     """The shortcut for a blob too small to need a manifest. None leaves the blob to `next_step`."""
+    if view.ranked and view.ranked[0].is_far and view.ranked[0].seeders and not view.has_origins:
+        return None  # a stream needs another connection, which takes two round trips more than the swarm
     if view.can_stream:
         return StreamBlob()
     if view.is_locating or (view.is_asking and view.age_s < view.wait_peers_s):

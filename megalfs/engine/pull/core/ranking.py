@@ -38,6 +38,7 @@ class Offer(Struct, frozen=True):
     has_states: bool
     is_complete: bool
     key: NodeKey | None = None  # the peer's key, proven by its session
+    is_far: bool = False  # handshakes with the peer take longer than a short file
 
 
 class Candidate(Struct, frozen=True):
@@ -50,6 +51,7 @@ class Candidate(Struct, frozen=True):
     has_states: bool
     is_vouched: bool = False  # a cluster member has the whole blob under this manifest
     seeders: tuple[HostPort, ...] = ()  # those of `peers` that claim the whole blob
+    is_far: bool = False  # all of `peers` are far
 
 
 def rank(
@@ -97,6 +99,7 @@ def _candidate(
         any(offer.has_states for offer in offers),
         any(offer.is_complete and is_member(offer.key) for offer in offers),
         tuple(offer.peer for offer in offers if offer.is_complete),
+        all(offer.is_far for offer in offers),
     )
 
 

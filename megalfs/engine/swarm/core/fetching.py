@@ -29,6 +29,7 @@ from megalfs.engine.swarm.core.state import SwarmState
 MEAN_WEIGHT = 0.1  # of the newest run in a running mean
 COPIES_MAX = 2  # peers asked for one piece at a time, in the endgame
 SLOWER_FACTOR = 2
+LAGGING_FACTOR = 4  # a connection's delivered bytes lag by a granule, and by a retransmission
 UNSOLICITED_WEIGHT = 50  # strikes for unrequested data; four such runs ban the peer
 
 
@@ -463,13 +464,13 @@ class Fetching:
         After a burst of losses, one connection can stay ten times as slow as the others.
         """
         pieces, pipe = self._state.pieces, origin.pipe
-        worth_s, fastest = RANGE_S + 2 * pipe.round_trip_s, self._fastest.get(origin.id, 0.0)
+        worth_s, fastest = RANGE_S + SETTLE_ROUND_TRIPS * pipe.round_trip_s, self._fastest.get(origin.id, 0.0)
         for flight in list(origin.flights):
             age_s, left = now - flight.asked_at, sum([pieces.bytes_of(run) for run in flight.remaining])
-            if age_s < RANGE_S + SETTLE_ROUND_TRIPS * pipe.round_trip_s:
+            if age_s < worth_s:
                 continue
             rate = (pieces.bytes_of(flight.run) - flight.given_bytes - left) / age_s
-            while 0 < SLOWER_FACTOR * rate < fastest and len(origin.flights) < pipe.connections:
+            while 0 < LAGGING_FACTOR * rate < fastest and len(origin.flights) < pipe.connections:
                 last = flight.remaining[-1]
                 if last.count < 2 or pieces.bytes_of(last) < rate * worth_s:
                     break

@@ -183,6 +183,13 @@ def test_a_growing_blob_that_a_client_reads_sits_out_an_outage():
     assert first_action(read, replace(failing, origins=0)) == (0, GiveUp())
 
 
+def test_a_small_blob_comes_from_a_far_peer_over_its_session():
+    for is_far, step in ((True, None), (False, StreamBlob())):
+        offers = [Offer(TRUE.manifest_id, BOB, 20_000, (), True, True, is_far=is_far)]
+        ranked = rank(offers, refuted=(), named=None, trusted_keys=frozenset(), size=None)
+        assert small_step(view(answers={BOB: OFFERS}, ranked=ranked)) == step
+
+
 def test_a_small_blob_comes_from_the_first_source():
     assert small_step(view(answers={ANN: ASKING, BOB: OFFERS})) == StreamBlob()
     assert small_step(view(is_locating=True)) == Wait()
