@@ -130,7 +130,8 @@ class Scene:
             curl = ["curl", "-sfL", "--cacert", certificate, "--remote-name-all"]
             yield "curl", [*curl, *["--parallel"] * (row.files > 1), *(mirrors[0] for mirrors in urls)]
         if not self.is_fast:
-            (listing := self.work / "urls").write_text("".join("\t".join(each) + "\n" for each in urls))
+            lines = ["\t".join(each) + f"\n out={Path(each[0]).name}\n" for each in urls]
+            (listing := self.work / "urls").write_text("".join(lines))
             split = ["-x16", "-s16", "-k1M", "--file-allocation=none"]
             yield "aria2c", ["aria2c", "-q", *split, f"--ca-certificate={certificate}", "-i", str(listing)]
         if row.source in {"peer", "relay"} and not self.is_fast:

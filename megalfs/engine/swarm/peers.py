@@ -306,7 +306,9 @@ class Peers:
         is_welcome = control.peer != self.key.public and not self._banned and self._is_allowed(control.peer)
         calls = self.calls.ahead_for(place) if is_welcome else []
         is_far = Pipe(round_trip_s=round_trip_s(connection.socket)).first_connections() > 0
-        lane = asyncio.create_task(connection.again()) if calls and is_far and reach.is_named(place) else None
+        lane = (
+            asyncio.create_task(connection.again()) if calls and is_far and len(self._dialling) == 1 else None
+        )
         try:
             greeted_at = self._loop.time()
             control.greet(self._hello(connection), *(each.call for each in calls))
