@@ -46,7 +46,7 @@ def test_ls_shows_states_and_short_oids_that_commands_accept(new_node: Callable[
     wait_until(lambda: server.address in bob.run("status").out, "status shows the pull and its source")
     shown = bob.ok("status").out
     assert f"pulling {bob.directory}/copy.bin" in shown
-    assert " of 1.4 MiB, in " in shown
+    assert " of 1.4 MiB, receiving " in shown
     assert " pulling at " in bob.ok("ls").out
     pulling.kill()
     assert " stopped at " in bob.ok("ls").out

@@ -14,6 +14,7 @@ from nodes import keeper, place, running, until, url
 from megalfs.engine.node.name_changes import Changes, WantedChanges, mark_of_name
 from megalfs.engine.publish.publishing import publish_link
 from megalfs.engine.store.naming import withdraw_name
+from megalfs.engine.swarm.events import EVENTS
 from megalfs.keep.holders import VersionsService
 
 SIZE = 6_000_000
@@ -75,7 +76,7 @@ def switches(caplog):
 
 @on_a_loop
 async def test_a_running_fetch_finishes_and_the_machine_jumps_to_the_newest(caplog):
-    caplog.set_level("INFO")
+    caplog.set_level("INFO", EVENTS)
     async with trainer() as node:
         first = step(node, "1", size=SIZE)
         async with server(node, limit_down=4_000_000) as gpu:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,7 @@ from stand_in_hub import StandInHub
 from megalfs.config import Settings
 from megalfs.engine.api import _key_after_move
 from megalfs.engine.node import twins
-from megalfs.engine.node.reload import reload
+from megalfs.engine.node.reload import readers, reload
 from megalfs.engine.protocol.health import Disk, Kept
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.signing import SigningKey
@@ -27,7 +26,7 @@ from megalfs.engine.store.root import Root
 from megalfs.engine.swarm import announcer, last_answers
 from megalfs.engine.swarm.calls import Asker
 from megalfs.engine.swarm.troubles import QUIET_S, Troubles
-from megalfs.errors import SpaceError
+from megalfs.errors import ConfigError, SpaceError
 from megalfs.hub import answers, outage
 from megalfs.keep import following
 from megalfs.keep.core import fleet as fleet_table
@@ -218,7 +217,9 @@ def test_two_machines_with_one_key_both_report_it(tmp_path: Path, monkeypatch: p
     asyncio.run(run())
 
 
-def test_settings_change_while_a_node_runs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_settings_change_while_a_node_runs(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Reloadable settings change, the others are reported, and faulty settings change nothing."""
 
     async def run() -> None:
@@ -228,20 +229,20 @@ def test_settings_change_while_a_node_runs(tmp_path: Path, caplog: pytest.LogCap
             await store.peers.connect("127.0.0.1", gpu.port)
             assert gpu.peers.sessions
 
-            def settings(**changes: object) -> Callable[[], Settings]:
-                return lambda: replace(gpu.settings, **changes)
+            def change(**changes: object) -> None:
+                monkeypatch.setitem(readers, gpu, lambda: replace(gpu.settings, **changes))
+                reload(gpu)
 
-            reload(
-                gpu, settings(keep=("m",), peers=(place(store),), trusted_keys=frozenset({store.key.public}))
-            )
+            change(keep=("m",), peers=(place(store),), trusted_keys=frozenset({store.key.public}))
             await until(lambda: states(gpu.keeping()) == {"m": "ready"})
-            reload(gpu, settings(keep=(), limit_up=1000, rack="r1", read_token=str(tmp_path / "nothing")))
+            with pytest.raises(ConfigError):
+                change(keep=(), limit_up=1000, rack="r1", read_token=str(tmp_path / "nothing"))
             assert "stay as they were" in caplog.text
             assert (gpu.settings.keep, gpu.limits.all_up.rate) == (("m",), None)
-            reload(gpu, settings(limit_up=1000, rack="r1"))
+            change(limit_up=1000, rack="r1")
             assert "need a restart: rack" in caplog.text
             assert gpu.limits.all_up.rate == 1000
-            reload(gpu, settings(allow_keys=frozenset({SigningKey(bytes(32)).public})))
+            change(allow_keys=frozenset({SigningKey(bytes(32)).public}))
             assert not gpu.peers.sessions, "a key that is no longer allowed is disconnected"
 
     with caplog.at_level(logging.WARNING):

@@ -50,7 +50,7 @@ def test_a_fine_tune_crosses_a_link_as_its_difference(lan: Lan) -> None:
         assert done["bytes_wire"] < crossed < (share + 0.03) * size, (
             "the link counts headers and manifests too"
         )
-    assert re.search(r"sent 12\d MiB in [23]\d\.\d MiB", ann.ok("megalfs status").out)
+    assert re.search(r"sent 12\d MiB \([23]\d\.\d MiB on the wire", ann.ok("megalfs status").out)
 
 
 @pytest.mark.parametrize("whose", ["ann", "bob"], ids=["the sender's", "the receiver's"])

@@ -163,7 +163,7 @@ def test_small_files_are_pulled_in_few_requests_and_served_again(stage: Stage, t
     assert len(summary["files"]) == len(contents)  # type: ignore[arg-type]
     assert list(summary["bytes_by_peer"]) == [seeder.address]  # type: ignore[call-overload]
     assert 0 < requests_of(seeder) < 20
-    assert sum(path.is_file() for path in first.root.rglob("*")) < 16
+    assert sum(path.is_file() for path in first.root.rglob("*")) < 16 + 2  # two files mark the format
     # Files pulled in bulk are served like any others: the next node gets them when the seeder is gone.
     link = seeder.link
     seeder.stop()

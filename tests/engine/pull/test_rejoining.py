@@ -80,10 +80,10 @@ def test_a_peer_is_rejoined_when_it_offers_again(tmp_path: Path, monkeypatch: py
     """It declines every join while it hashes its files."""
     state, watch, ask = "starting", plan.watch, offers._ask_held
 
-    async def ask_held(*arguments: Any) -> Any:
+    async def ask_held(*arguments: Any, **options: Any) -> Any:
         if state == "hashing":
             raise offers.NotYetError("still hashing", retry_s=0.02)
-        return await ask(*arguments)
+        return await ask(*arguments, **options)
 
     def watch_once_ready(view: plan.PullView, attempt: plan.AttemptView) -> plan.Stay | plan.GiveUp:
         nonlocal state

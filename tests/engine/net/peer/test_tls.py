@@ -44,7 +44,7 @@ def test_a_node_behind_tls_is_a_full_source(
         assert len(row["manifests"]) == 1, "the manifest came from the origin"
         stranger = new_node("stranger")
         refused = stranger.run("pull", oid, "-o", "m.bin", "--origin", origin, "--listen", "127.0.0.1:0")
-        assert refused.code == 5, "an untrusted certificate is rejected"
+        assert refused.code == 10, "an untrusted certificate is refused, and is no outage"
         assert not (stranger.directory / "m.bin").exists()
     finally:
         node.close()
