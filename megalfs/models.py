@@ -278,7 +278,7 @@ class _RevisionFile(Struct, frozen=True):
         options = PullOptions(
             dest=self.directory,
             force=is_forced or self.directory is not None,
-            spares_published=not is_forced,
+            sets_aside=self.directory is not None and not is_forced,
             proxies=self.access.hub.proxies,
             schemes=[
                 HfScheme(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import itertools
+import os
 import pickle
 import re
 import shutil
@@ -388,6 +389,37 @@ def test_a_local_dir_keeps_dropped_files_as_with_the_hubs_function(hub: StandInH
         hub.add("acme/moving", {name: b"{}"})
         megalfs.snapshot_download("acme/moving", local_dir="model")
     assert {path.name for path in tmp_path.glob("model/*.json")} == {"old.json", "new.json"}
+
+
+@pytest.mark.parametrize("name", ["config.json", "a/model.safetensors"])
+@pytest.mark.parametrize("was", ["pulled", "absent", "downloaded"])
+def test_a_local_dir_sets_the_users_work_aside(hub: StandInHub, tmp_path: Path, name: str, was: str) -> None:
+    ((folder := tmp_path / "model") / "a").mkdir(parents=True)
+    if was == "pulled":
+        megalfs.snapshot_download("acme/minilm", local_dir=folder)
+    if was == "downloaded":
+        (note := folder / f".cache/huggingface/download/{name}.metadata").parent.mkdir(parents=True)
+        note.write_text(f"{'0' * 40}\n{'1' * 40}\n1.0\n")
+        os.utime(note, (1, 1))
+    (folder / name).unlink(missing_ok=True)
+    (folder / name).write_bytes(b"a week of work")
+    for _ in range(2):
+        megalfs.snapshot_download("acme/minilm", local_dir=folder)
+    assert (folder / name).read_bytes() == FILES[name]
+    assert [each.read_bytes() for each in folder.rglob("*.before-*")] == [b"a week of work"]
+    (folder / name).unlink()
+    (folder / name).write_bytes(b"a mistake")
+    megalfs.snapshot_download("acme/minilm", local_dir=folder, force_download=True)
+    assert len(list(folder.rglob("*.before-*"))) == 1
+
+
+def test_a_local_dir_updates_an_unedited_download_of_a_client(hub: StandInHub, tmp_path: Path) -> None:
+    (note := tmp_path / "model/.cache/huggingface/download/config.json.metadata").parent.mkdir(parents=True)
+    (tmp_path / "model/config.json").write_bytes(b"older")
+    note.write_text(f"{'0' * 40}\n{'1' * 40}\n1.0\n")
+    megalfs.snapshot_download("acme/minilm", local_dir="model")
+    assert (tmp_path / "model/config.json").read_bytes() == FILES["config.json"]
+    assert not list(tmp_path.glob("model/*.before-*"))
 
 
 def test_a_local_dir_of_a_client_is_pulled_offline(

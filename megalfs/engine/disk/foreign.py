@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from megalfs.engine.disk.files import is_folder, real_path
@@ -69,3 +70,10 @@ def is_of_client(path: Path) -> bool:
     """Whether a file is in a cache, or has the note of a `--local-dir` download."""
     real = real_path(path)
     return _SNAPSHOT.search(str(real)) is not None or is_in_cache(real) or any(notes_of(str(real)))
+
+
+def is_unedited_download(path: Path) -> bool:
+    """Whether a client has written a file's note since the file's last change."""
+    with suppress(OSError):
+        return any(Path(note).stat().st_mtime_ns >= path.stat().st_mtime_ns for note in notes_of(str(path)))
+    return False

@@ -92,7 +92,8 @@ class PullSet:
         self._originals = Originals(
             node.store,
             overwrites=options.force or bool(options.delete),
-            spares_published=options.spares_published or not options.force,
+            spares_published=options.sets_aside or not options.force,
+            sets_aside=options.sets_aside,
             is_dry=options.is_dry,
             progress=self._stop.go_on,
         )

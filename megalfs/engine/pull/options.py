@@ -34,7 +34,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
 
     Attributes:
         force: replace originals; see `engine/writing/originals.py`.
-        spares_published: `force` does not include published originals.
+        sets_aside: `force` sets originals aside, and replaces none.
         delete: True makes the directory of a tree equal to it. False removes no file.
         selects: whether a path of a tree is pulled. Other paths are never removed either.
         is_dry: only find what would be removed, replaced or set aside. It fetches trees, but none of their files.
@@ -51,7 +51,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
     sources: Sources = field(default_factory=Sources)
     located: Mapping[Oid, Located] = field(default_factory=dict)
     force: bool = False
-    spares_published: bool = False
+    sets_aside: bool = False
     delete: bool | None = None
     selects: Callable[[str], bool] | None = None
     is_dry: bool = False

@@ -33,8 +33,7 @@ from megalfs.engine.disk.files import (
 )
 from megalfs.engine.disk.mounts import hangs, watched
 from megalfs.engine.disk.nfs import is_on_nfs, refreshed
-from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, settle, stamp_of
-from megalfs.engine.disk.target import check_target
+from megalfs.engine.disk.stamp import ChangedError, Stamp, open_regular, settle
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.protocol.signing import SIGNATURES_MAX, format_signatures, parse_signatures, sign_manifest
 from megalfs.engine.store.batches import FILES_MAX
@@ -132,8 +131,6 @@ class Store:
         # the stamps of touched files when they were last sampled or hashed
         self._sampled: dict[Path, Stamp] = {}
         self._good_paths: dict[Oid, Path] = {}  # of blobs whose first files were gone or changed
-        self.outdated: dict[Path, Stamp] = {}
-        """Files of earlier versions that have no record here, such as another host's. Pulls may replace them."""
         self.access = BlobAccess(root, self.index, self.still_holds)
         if not root.is_current:
             from megalfs.engine.store.upgrade import upgrade
@@ -493,27 +490,6 @@ class Store:
         """Forgets that a directory holds a tree's files."""
         with self._changing(oid):
             self.index.drop_directory(directory)
-
-    def may_replace(self, path: Path) -> bool:
-        """Whether replacing `path` loses no data: it does not exist, or was published or pulled.
-
-        A file that was touched since is hashed, so this may take as long as reading it. A file that was only found
-        in a cache of the Hub's clients is the user's, even after it was hashed.
-
-        Raises:
-            PolicyError: the path is a symlink, directory, FIFO or device. These are never replaced.
-        """
-        if not check_target(path):
-            return True
-        if is_found(self.root, path):
-            return False
-        if self.oid_at(path) is not None:
-            return True
-        if path in self.outdated and self.outdated[path] == stamp_of(path):
-            return True
-        found = self.index.place_at(path.absolute())
-        blob = self.index.blob(found[0], only=path.absolute()) if found is not None else None
-        return blob is not None and any(is_good for _, _, is_good in self.verify_all([blob]))
 
     @contextmanager
     def _changing(self, *oids: Oid) -> Iterator[None]:

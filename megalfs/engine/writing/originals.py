@@ -9,6 +9,9 @@ its pull. Finding it equal to a wanted blob does not change that.
     an original that is recorded    set aside       stays                   replaced, removed      replaced
     any other original              refused         stays                   replaced, removed      replaced
     set aside                       refused         stays                   refused, stays         refused
+
+The Python functions with `local_dir` never refuse, like those of the Hub. They set aside what the first column refuses,
+and replace only the unedited downloads of the Hub's clients.
 """
 
 from __future__ import annotations
@@ -23,12 +26,13 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from megalfs.engine.disk.files import map_os_errors, rename_new
-from megalfs.engine.disk.foreign import is_of_client
+from megalfs.engine.disk.foreign import is_of_client, is_unedited_download
 from megalfs.engine.disk.mounts import is_gone
 from megalfs.engine.disk.nfs import refreshed
 from megalfs.engine.disk.stamp import Stamp
 from megalfs.engine.disk.target import check_target, held_target, in_the_way
 from megalfs.engine.disk.written import is_marked_written
+from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.pointer import POINTER_BYTES_MAX, Pointer
 from megalfs.engine.protocol.pathrules import escape_for_terminal, is_set_aside, set_aside_name
 from megalfs.engine.publish.moves import record_move
@@ -36,6 +40,7 @@ from megalfs.engine.store.batches import batches
 from megalfs.engine.store.holdings import hash_again, is_published_here
 from megalfs.engine.store.path_marks import is_found
 from megalfs.engine.store.pulled import PulledLog
+from megalfs.engine.store.verify import sha256_of_fd
 from megalfs.engine.writing.link_file import is_own_link
 from megalfs.errors import MegalfsError, NotFoundError
 
@@ -44,7 +49,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from megalfs.engine.disk.target import Directory
-    from megalfs.engine.formats.ids import Oid
     from megalfs.engine.store.blobs import Store
 
 log = logging.getLogger(__name__)
@@ -83,6 +87,7 @@ class Originals:
         *,
         overwrites: bool = False,
         spares_published: bool = True,
+        sets_aside: bool = False,
         is_dry: bool = False,
         progress: Callable[[int], None] | None = None,
     ) -> None:
@@ -90,6 +95,7 @@ class Originals:
         Args:
             overwrites: the user has asked to replace originals.
             spares_published: that does not include published ones.
+            sets_aside: originals in the way are set aside, also with `overwrites`.
             is_dry: only list what would happen.
             progress: called with bytes hashed.
         """
@@ -102,6 +108,7 @@ class Originals:
         self._store = store
         self._overwrites = overwrites
         self._spares_published = spares_published
+        self._sets_aside = sets_aside
         self._progress = progress
         self._moved: dict[Oid, list[Stamp]] = {}  # the recorded files that are gone from their paths
         self._hashed: dict[Path, tuple[Stamp, _Known | None]] = {}
@@ -130,6 +137,8 @@ class Originals:
             return Fate.REPLACE
         if is_set_aside(path.name):
             return Fate.REPLACE if self.is_pulled(path) else Fate.REFUSE
+        if self._sets_aside and not (self.is_pulled(path) or _is_pointer(path) or is_unedited_download(path)):
+            return Fate.SET_ASIDE
         if self._overwrites:
             return Fate.SET_ASIDE if self.is_spared(path) else Fate.REPLACE
         if (known := self._examine(path)) is None or known.is_found:
@@ -145,7 +154,7 @@ class Originals:
     def make_way(self, path: Path, oid: Oid, below: Directory | None = None) -> bool:
         """Call it right before a complete blob is renamed to a path. False if it must not replace what is there."""
         fate = self.fate(path)
-        if fate is Fate.SET_ASIDE and (there := self.blob_at(path)) is not None:
+        if fate is Fate.SET_ASIDE and (there := self.blob_at(path) or self._hash(path)) is not None:
             if there == oid:
                 return False
             self.put_aside(path, there, below)
@@ -233,6 +242,16 @@ class Originals:
         stamp = None if self._store.index.place_of(oid, path) else _stamp(path)
         if stamp is not None and any(not each.is_of(stamp) for each in self.pulled.writings(path, oid)):
             self.pulled.note(path, oid, None)
+
+    def _hash(self, path: Path) -> Oid | None:
+        """The SHA-256 of a file without a record; None if it has gone."""
+        with (
+            map_os_errors(f"cannot read {str(path)!r}"),
+            suppress(FileNotFoundError),
+            path.open("rb") as file,
+        ):
+            return Oid(sha256_of_fd(file.fileno(), progress=self._progress)[0])
+        return None
 
     def _examine(self, path: Path) -> _Known | None:
         store = self._store

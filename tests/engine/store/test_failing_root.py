@@ -22,6 +22,7 @@ from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.naming import known_records
 from megalfs.engine.store.path_marks import is_found, mark_unpublished, note_found
 from megalfs.engine.store.root import Root
+from megalfs.engine.writing.originals import Originals
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, SpaceError, StoreError
 from megalfs.git.lfs.trackers import RepositoryTrackers
 from megalfs.git.lfs.transfers.unsynced import Unsynced
@@ -97,7 +98,7 @@ def test_a_moved_file_stays_the_users_on_a_full_root(store, tmp_path):
     with pytest.MonkeyPatch.context() as patch, suppress(SpaceError):
         patch.setattr(KeyLog, "put", MagicMock(side_effect=OSError(errno.ENOSPC, "")))
         follow_move(store, path.parent)
-    assert not store.may_replace(new / "weights")
+    assert not Originals(store).may_replace(new / "weights")
     follow_move(store, path.parent)
     assert (store.oid_at(new / "weights"), is_found(store.root, new / "weights")) == (
         oid_of(b"weights"),

@@ -21,11 +21,13 @@ from megalfs.engine.protocol.signing import SigningKey, sign_manifest
 from megalfs.engine.publish.ingest import publish, publish_bytes
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.find_chunk import ChunkFinder
+from megalfs.engine.store.holdings import hash_again
 from megalfs.engine.store.index import Blob, Place
 from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.root import Root
 from megalfs.engine.store.state import FileState, state_of
 from megalfs.engine.writing.gc import collect
+from megalfs.engine.writing.originals import Originals
 from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError
 
 CONTENT = random_bytes(2 * MIB)
@@ -90,7 +92,7 @@ def test_a_metadata_change_does_not_stop_serving(tmp_path: Path, touch: str) -> 
         store.open(manifest.oid).close()
         assert not any(place.is_suspect for place in _blob(store, manifest.oid).places)
         assert store.at(path) is None, "without a new hash, `at` requires an unchanged stamp"
-        assert store.may_replace(path)
+        assert hash_again(store, path) == manifest.oid
         assert store.at(path) is not None
 
 
@@ -311,7 +313,7 @@ def test_only_what_was_published_or_pulled_may_be_replaced(tmp_path: Path, kind:
             published(store, path, CONTENT)
         if kind in ("edited", "unknown"):
             path.write_bytes(b"a week of work")
-        assert store.may_replace(path) is answer
+        assert Originals(store).may_replace(path) is answer
 
 
 @pytest.mark.parametrize("kind", ["directory", "fifo", "symlink"])
@@ -327,7 +329,7 @@ def test_other_things_are_never_replaced(tmp_path: Path, kind: str) -> None:
         make_store(tmp_path) as store,
         pytest.raises(PolicyError, match=f"is a {kind}" if kind != "fifo" else "is a FIFO"),
     ):
-        store.may_replace(path)
+        Originals(store).may_replace(path)
 
 
 # Manifests, chunks, names, small blobs.

@@ -20,6 +20,7 @@ from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blob_access import in_the_open
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
+from megalfs.engine.writing.originals import Originals
 from megalfs.engine.writing.removing import remove
 from megalfs.errors import PolicyError
 from megalfs.hub.cache.found import take_up_found
@@ -92,7 +93,7 @@ def test_a_pull_by_link_replaces_a_found_file_only_by_force(store: Store, tmp_pa
     assert found.read_bytes() == WEIGHTS
     pull(store, link, found, force=True)
     assert found.read_bytes() == b"other"
-    assert store.may_replace(found)
+    assert Originals(store).may_replace(found)
 
 
 def test_versions_of_a_directory_leave_a_found_file_as_it_is(store: Store, tmp_path: Path) -> None:
