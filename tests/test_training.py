@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from processes import ask, environment, wait_until
+from processes import REPOSITORY, ask, environment, wait_until
 from safetensors.numpy import load_file
 
 import megalfs
@@ -102,3 +104,21 @@ def test_readers_stay_until_a_push_changes_them(publisher):
     assert [ask(publisher.address, f"/v1/file/{each.oid}").status for each in pushed] == [404, 404, 200]
     megalfs.unpublish(pushed[-1], root="trainer")
     assert ask(publisher.address, f"/v1/file/{pushed[-1].oid}").status == 404
+
+
+def test_the_programs_of_the_page(publisher, monkeypatch):
+    page = (REPOSITORY / "docs/models/trainer.md").read_text(encoding="utf-8")
+    trainer, server = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    for name, value in {"ROOT": "trainer", "PEERS": publisher.address, "TRUSTED_KEYS": publisher.key}.items():
+        monkeypatch.setenv(f"MEGALFS_{name}", value)
+    monkeypatch.setattr("megalfs.training.QUIET_S", 0.0)
+    weights = {}
+    model = SimpleNamespace(state_dict=lambda: weights)
+    exec(trainer, {"batches": [1, 2], "model": model, "train": lambda _, batch: weights.update(step(batch))})
+
+    def load(path):
+        raise SystemExit(int(number_at(path)))
+
+    monkeypatch.setenv("MEGALFS_ROOT", "gpu")
+    with pytest.raises(SystemExit, match="2"):
+        exec(server, {"load": load})
