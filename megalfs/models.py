@@ -277,6 +277,7 @@ class _RevisionFile(Struct, frozen=True):
 
         options = PullOptions(
             dest=self.directory,
+            is_dest_directory=self.directory is not None,
             force=is_forced or self.directory is not None,
             sets_aside=self.directory is not None and not is_forced,
             proxies=self.access.hub.proxies,

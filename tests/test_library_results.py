@@ -87,13 +87,13 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.Monke
     assert megalfs.publish("~").absolute_path == tmp_path / "~"
 
 
-def test_patterns_are_obeyed_for_a_tree_and_reported_for_a_file(tmp_path, caplog):
+def test_patterns_are_obeyed_for_a_tree_and_reported_for_a_bare_oid(tmp_path, caplog):
     (tmp_path / "run" / "other").write_text("other")
     tree, file = (megalfs.publish(tmp_path / path).oid for path in ("run", "run/w"))
     megalfs.pull(tree, tmp_path / "got", exclude="w", share=False, discover=False)
     assert [path.name for path in (tmp_path / "got").iterdir()] == ["other"]
     megalfs.pull(file, tmp_path / "file", exclude="w", share=False, discover=False)
-    assert "--include and --exclude do not apply" in caplog.text
+    assert f"--include and --exclude apply to {file} only if it is a directory" in caplog.text
 
 
 def test_wrong_arguments_raise_a_megalfs_error(tmp_path):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from contextlib import suppress
 from importlib.util import find_spec
@@ -47,6 +46,8 @@ def add_commands(commands: Commands) -> None:
 
 
 def _serve(context: Context) -> int:
+    import logging
+
     from megalfs.engine.net.extras import add_packages
     from megalfs.engine.node.local_node import post_machine
     from megalfs.keep.csi.rules import read_rules

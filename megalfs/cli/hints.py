@@ -78,7 +78,10 @@ def for_flag(word: str, parser: argparse.ArgumentParser) -> str:
     """The hint for a word that the command does not take."""
     help_, flag, flags = f"{parser.prog} --help", word.partition("=")[0], flags_of(parser)
     if not flag.startswith("-"):
-        return help_
+        is_pattern = "--exclude" in flags and any(each in word for each in "*?[")
+        return (
+            "each pattern needs a flag of its own, such as --exclude A --exclude B" if is_pattern else help_
+        )
     if flag in SETTING_OF_FLAG and parser.prog.endswith(" keep"):
         return _as_setting(flag, "")
     found = [each for each in FLAG_SYNONYMS.get(flag, ()) if each in flags][:1] or close_words(flag, flags)

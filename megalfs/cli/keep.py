@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from megalfs.cli.arguments import add_command, kept_name, seconds, word
+from megalfs.cli.hints import fitted
 from megalfs.cli.ui import rate_text, share_text, size_text
 from megalfs.errors import (
     NotFoundError,
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 Post: TypeAlias = "Callable[..., dict[str, object]]"  # `post_node`, bound to one node
 ASK_S_MAX = 60.0
 RETRY_S = 1.0
+LINE_INTERVAL_S = 10.0  # of progress in a log, as for `pull`
 
 
 def add_commands(commands: Commands) -> None:
@@ -39,7 +41,7 @@ def add_commands(commands: Commands) -> None:
         commands, "keep", _keep, "subscribe to published names, and keep their newest versions here"
     )
     keep.add_argument(
-        "names", nargs="*", type=kept_name, metavar="NAME", help="a published name (none: list what is kept)"
+        "names", nargs="*", type=_name, metavar="NAME", help="a published name (none: list what is kept)"
     )
     keep.add_argument(
         "--as",
@@ -65,7 +67,7 @@ def add_commands(commands: Commands) -> None:
     drop.add_argument(
         "names",
         nargs="*",
-        type=kept_name,
+        type=_name,
         metavar="NAME",
         help="a kept name (with --as, the default is all names)",
     )
@@ -74,7 +76,16 @@ def add_commands(commands: Commands) -> None:
     )
 
 
+def check_names(names: Sequence[str]) -> None:
+    """Raises UsageError for a code of `send`, which the node would look up as a name."""
+    if any(name[:4].isdecimal() for name in names):  # the import takes long
+        from megalfs.engine.pull.targets import check_no_code
+
+        check_no_code(names)
+
+
 def _keep(context: Context) -> int:
+    check_names(context.args.names)
     args, post = context.args, find_node(context)
     if not args.names and not (args.who and args.wait):
         for kept in _kept(_ask(post, [], again=False, who=args.who, wait=0)):
@@ -115,7 +126,7 @@ def _wait(context: Context, post: Post, subscription: dict[str, object]) -> list
     ui, wait_s = context.ui, context.args.wait
     deadline = None if wait_s is None else time.monotonic() + wait_s
     names = list(dict.fromkeys(context.args.names))
-    again = True
+    again, logged_at = True, time.monotonic()
     while True:
         asked_at = time.monotonic()
         left_s = None if deadline is None else max(0.0, deadline - asked_at)
@@ -138,6 +149,10 @@ def _wait(context: Context, post: Post, subscription: dict[str, object]) -> list
             return found
         if ui.has_bars:
             ui.show_below("; ".join(map(_line, left))[: ui.columns - 1])
+        elif time.monotonic() >= logged_at + LINE_INTERVAL_S:
+            logged_at = time.monotonic()
+            for each in left:
+                ui.note(_line(each))
         threading.Event().wait(asked_at + RETRY_S - time.monotonic())  # the node reports a failure at once
 
 
@@ -151,10 +166,24 @@ def _raise_failures(context: Context, post: Post, failed: Sequence[dict[str, obj
         body = {"names": [each["name"] for each in refused], "who": context.args.who}
         post("/v1/local/drop", body=body)
     texts = [f"{each['name']}: {each['why'] or 'it is still arriving'}" for each in failed]
+    texts = [_with_fitting_hint(context, text) for text in texts]
     codes = {int(cast("int", each["code"])) or TemporaryError.exit_code for each in failed}
     if len(failed) < count or len(codes) > 1:
         raise PartialError("; ".join(texts))
     raise error_class(codes.pop())("; ".join(texts))
+
+
+def _with_fitting_hint(context: Context, line: str) -> str:
+    """The node's line ends with a hint for `pull`, whose flags this command lacks."""
+    text, _, hint = line.partition("; ")
+    return "; ".join(filter(None, [text, fitted(hint, context.args.parser)]))
+
+
+def _name(text: str) -> str:
+    """A name to keep. The browser's URL of a model means its `hf://` name."""
+    from megalfs.hub.core.pages import target_of_page
+
+    return kept_name(target_of_page(text))
 
 
 def _ask(post: Post, names: Sequence[str], *, again: bool, **subscription: object) -> dict[str, object]:

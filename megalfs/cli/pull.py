@@ -19,7 +19,7 @@ from megalfs.cli.arguments import (
 )
 from megalfs.cli.pipes import check_one_file, for_output, with_stdin_lines, write_stdout
 from megalfs.cli.ui import count_text, rate_text, share_text, size_text, time_text
-from megalfs.errors import CancelledByUserError, MegalfsError
+from megalfs.errors import MegalfsError
 
 if TYPE_CHECKING:
     import argparse
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
+    from megalfs.cli.running import RunResult
     from megalfs.config import Settings
     from megalfs.engine.pull.options import PullOptions, Scheme
     from megalfs.engine.pull.request import PullSummary
@@ -88,7 +89,10 @@ def add_commands(commands: Commands) -> None:
             help=f"fetch only these {name} of a model at hf://, such as {text}",
         )
     parser.add_argument(
-        "-n", "--dry-run", action="store_true", help="only show what each TARGET is, and which files would go"
+        "-n",
+        "--dry-run",
+        action="store_true",
+        help="only list the files of each TARGET, and those that would go",
     )
     add_sharing(parser, listen_help="where to listen for peers during the pull (ports 7427-7447, then any)")
 
@@ -104,12 +108,18 @@ def _pull(context: Context) -> int:
     context.args.targets = with_stdin_lines(context.args.targets)
     if context.args.output == "-":
         check_one_file(len(context.args.targets))
-    if context.args.dry_run:
-        return _dry_run(context)
-    return _run(context)
+    if not context.args.dry_run:
+        return _run(context, context.args.targets).exit_code
+    from megalfs.cli.dry_run import dry_run
+
+    schemes = _schemes(context, context.settings())
+    planned = dry_run(context, schemes, lambda targets: _run(context, targets).value)
+    if planned is not None:
+        _show_rehearsal(context, planned)
+    return 0
 
 
-def _run(context: Context) -> int:
+def _run(context: Context, targets: Sequence[str]) -> RunResult[PullSummary]:
     settings = context.settings()
     gc.disable()  # imported objects stay alive, so the collector would scan them in vain
     from megalfs.cli.progress import ProgressBar
@@ -129,7 +139,6 @@ def _run(context: Context) -> int:
         def show(summary: PullSummary) -> None:
             progress.close()
             if args.dry_run:
-                _show_rehearsal(context, summary)
                 return
             if args.output == "-":
                 write_stdout(summary)
@@ -137,7 +146,7 @@ def _run(context: Context) -> int:
 
         async def work(stop: asyncio.Event) -> PullSummary:
             return await pull_targets(
-                args.targets,
+                targets,
                 options,
                 store=store,
                 settings=settings,
@@ -149,7 +158,7 @@ def _run(context: Context) -> int:
             )
 
         try:
-            return run_until_signal(context.ui, work).exit_code
+            return run_until_signal(context.ui, work)
         except MegalfsError as error:
             progress.close()
             _show_removed(context, error.removed)
@@ -285,36 +294,3 @@ def _totals(summary: PullSummary) -> str:
         parts.append(f"{size_text(summary.tally.bytes_wire)} on the wire")
     pace = f"{size_text(size)} in {time_text(summary.seconds)} ({rate_text(size, summary.seconds)})"
     return f"pulled {count_text(len(summary.files), 'file')}, {pace}: {', '.join(parts)}"
-
-
-def _dry_run(context: Context) -> int:
-    """Describes each TARGET from local information. Only a destination that exists needs a request, for its tree."""
-    from megalfs.engine.pull.options import scheme_of
-    from megalfs.engine.pull.targets import describe
-
-    schemes = _schemes(context, context.settings())
-    has_destination = False
-    with context.store(create=True) as store:
-        for target in context.args.targets:
-            scheme = scheme_of(target, schemes)
-            found = describe(store, target) if scheme is None else scheme.describe(target)
-            facts = " ".join(f"{name}={value}" for name, value in found.items() if value is not None)
-            context.ui.answer({"target": target, **found}, f"{target}: {facts}")
-            if found["kind"] in {"link", "name", "oid"}:
-                has_destination |= _has_destination(target, context.args.output)
-    if context.args.delete:
-        return _run(context)
-    try:
-        return _run(context) if has_destination else 0
-    except CancelledByUserError:
-        raise
-    except MegalfsError as error:
-        context.ui.warn(f"the pull would fail: {error.line}")
-        return 0
-
-
-def _has_destination(target: str, dest: str | None) -> bool:
-    from megalfs.engine.pull.targets import read_target
-
-    wanted = read_target(target, cwd=Path.cwd()).wanted
-    return dest != "-" and os.path.lexists(dest or (wanted[0].name if wanted else target.rpartition("/")[2]))

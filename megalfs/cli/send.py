@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import shlex
 import signal
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,6 +16,7 @@ from megalfs.cli.pipes import STDIN, for_output, save_stdin, source_path, write_
 from megalfs.cli.publish import add_exclude
 from megalfs.cli.pull import show_summary
 from megalfs.cli.ui import count_text, size_text
+from megalfs.errors import UsageError
 
 if TYPE_CHECKING:
     import asyncio
@@ -32,7 +34,8 @@ WAIT_SENDER_S = 15.0
 def add_commands(commands: Commands) -> None:
     """Adds `send` and `receive`."""
     send = add_command(commands, "send", _send, "give a file to one person; prints a short code")
-    send.add_argument("path", type=source_path, metavar="PATH", help="a file, a directory, or - for stdin")
+    text = "a file, a directory, or - for stdin; several arrive in one directory"
+    send.add_argument("paths", nargs="+", type=source_path, metavar="PATH", help=text)
     add_exclude(send)
     text = "where to listen (ports 7428-7447, then any)"
     send.add_argument("--listen", type=host_port, metavar="HOST:PORT", help=text)
@@ -122,8 +125,15 @@ def _hash(context: Context, store: Store) -> PublishedLink:
     from megalfs.engine.publish.publishing import PIPED, PublishedLink, link_of, publish_path, size_of
     from megalfs.engine.store.path_marks import mark_unpublished
 
-    path, exclude, unpublished = context.args.path, context.args.exclude, unpublished_here(context)
-    if path == STDIN:
+    paths, exclude, unpublished = (
+        [*dict.fromkeys(context.args.paths)],
+        context.args.exclude,
+        unpublished_here(context),
+    )
+    path = paths[0]
+    if len(paths) > 1:
+        path = _gathered(context, paths, store.root.path / PIPED)
+    elif path == STDIN:
         path = save_stdin(context, store.root.path / PIPED)
     for each in unpublished:
         mark_unpublished(store.root, Path(each))
@@ -134,6 +144,36 @@ def _hash(context: Context, store: Store) -> PublishedLink:
     for note in entry.notes:
         context.ui.warn(note)
     return PublishedLink.of(entry, link_of(store, entry, name=None, peers=()))
+
+
+def _gathered(context: Context, paths: Sequence[Path], parent: Path) -> Path:
+    """A new directory with a symlink for each file of several PATHs."""
+    from megalfs.cli.publish import unpublished_here
+    from megalfs.engine.publish.publishing import left_out_note, size_of
+    from megalfs.engine.publish.scan import scan
+
+    names = [Path(os.path.abspath(path)).name for path in paths]  # noqa: PTH100 - resolve() follows links
+    if STDIN in paths:
+        raise UsageError("- must be the only PATH")
+    if twice := [name for name, count in Counter(names).items() if count > 1]:
+        raise UsageError(f"several PATHs are named {twice[0]!r}", hint="send the directory that has them all")
+    top, exclude, unpublished = (
+        parent / f"{len(paths)}-files",
+        context.args.exclude,
+        unpublished_here(context),
+    )
+    for name, path in zip(names, paths, strict=True):
+        size_of(path, exclude, unpublished)  # refuses what a single PATH may not be
+        files = {name: path}
+        if path.is_dir():
+            found = scan(path, exclude, unpublished)
+            files = {f"{name}/{file.name}": path / file.name for file in found.files}
+            if count := found.count_left_out():
+                context.ui.warn(f"{path}: {left_out_note(found, count)}")
+        for shown, file in files.items():
+            (top / shown).parent.mkdir(parents=True, exist_ok=True)
+            (top / shown).symlink_to(file.absolute())
+    return top
 
 
 def _show_code(context: Context, code: str) -> None:

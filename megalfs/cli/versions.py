@@ -64,8 +64,9 @@ def _versions(context: Context) -> int:
 
 
 def _ask(context: Context, name: str, version: str = "") -> dict[str, Any]:
-    from megalfs.cli.keep import find_node
+    from megalfs.cli.keep import check_names, find_node
 
+    check_names([name])
     return find_node(context)(
         "/v1/local/versions", timeout_s=ASK_S_MAX, body={"name": name, "version": version}
     )

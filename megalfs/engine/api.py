@@ -28,6 +28,7 @@ from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.name_lookup import Names
 from megalfs.engine.pull.options import PullOptions, scheme_of
 from megalfs.engine.pull.request import PullSummary
+from megalfs.engine.pull.targets import check_no_code
 from megalfs.engine.swarm.peers import OverdueError
 from megalfs.errors import CancelledByUserError, MegalfsError
 
@@ -89,6 +90,8 @@ async def run_pull(
     Raises:
         MegalfsError: with `rejected` where sources sent wrong bytes.
     """
+    if not options.sources.keys:  # only names have keys
+        check_no_code(targets)
     loop = asyncio.get_running_loop()
     started = loop.time()
     node = PeerNode(store, settings, root_key(store, create=False), proxies=options.proxies)

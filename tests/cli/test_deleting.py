@@ -29,7 +29,9 @@ def test_removed_files_are_named_counted_and_listed(megalfs):
     old, new = publish(megalfs, "1/data", OLD), publish(megalfs, "2/data", NEW)
     data = megalfs.directory / "data"
     megalfs.ok("pull", old)
-    assert megalfs.ok("pull", new, "-n").out.splitlines()[1:] == [f"would remove {data}/model.safetensors"]
+    assert megalfs.ok("pull", new, "-n").out.splitlines()[1 + len(NEW) :] == [
+        f"would remove {data}/model.safetensors"
+    ]
     told = megalfs.ok("pull", new).err
     assert f"removed {data}/model.safetensors\n" in told
     assert "removed 1 file " in told

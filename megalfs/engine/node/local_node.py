@@ -54,7 +54,12 @@ def own_addresses(root: Root, settings: Settings, running: RunningNode | None = 
     if not listen.port:
         return ()
     reached = map(HostPort.parse, running.reached if running is not None else ())
-    return tuple(dict.fromkeys([HostPort(reachable_host(listen.host), listen.port), *reached]))
+    found = dict.fromkeys([HostPort(reachable_host(listen.host), listen.port), *reached])
+    # Users open only the port of files in their firewalls, so the port of repositories is left out beside it.
+    other = running.quic_port if running is not None and running.quic_port != listen.port else None
+    return tuple(
+        each for each in found if each.port != other or HostPort(each.host, listen.port) not in found
+    )
 
 
 def ask_node(root: Root, running: RunningNode, path: str) -> dict[str, object]:

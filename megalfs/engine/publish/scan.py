@@ -34,6 +34,7 @@ from megalfs.errors import PolicyError, UsageError
 
 DEPTH_MAX = 64
 FAULTS_SHOWN_MAX = 20
+DOUBLED_BYTES_MIN = 1 << 20
 EXCLUDED = "excluded"
 _LEADS_NOWHERE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE})
 
@@ -66,8 +67,17 @@ class Scan(Struct, frozen=True):
     hub_notes: list[str] = field(default_factory=list)  # the skipped folders of the Hub's clients
 
     def warnings(self) -> list[str]:
-        """One line for each rule that does not leave out what it was meant for."""
-        return [escape_for_terminal(f"{name} is not left out: {why}") for why, name in self.missed.items()]
+        """One line for each rule that does not leave out what it was meant for, and one for doubled bytes."""
+        lines = [f"{name} is not left out: {why}" for why, name in self.missed.items()]
+        links = [file for file in self.files if file.is_link and file.size >= DOUBLED_BYTES_MIN]
+        plain = {file.stamp for file in self.files if not file.is_link} if links else set()
+        if doubled := [file.name for file in links if file.stamp in plain]:
+            folder = self.directory / doubled[0].rpartition("/")[0]
+            advice = f"; {folder} alone has each file once" if "snapshots/" in doubled[0] else ""
+            lines.append(
+                f"symlinks such as {doubled[0]} arrive as copies, so their files take twice the space{advice}"
+            )
+        return list(map(escape_for_terminal, lines))
 
     def count_left_out(self) -> int:
         """Counts files. This reads the directories that are left out."""
@@ -151,8 +161,18 @@ class _Scanner(Struct):
                     self.result.missed.setdefault(why, name)
                 if not is_directory:
                     self._add(entry, name)
-                elif not is_root(Path(entry)):
+                elif self._may_enter(entry, name):
                     self.read(entry.path, f"{name}/", inherited)
+
+    def _may_enter(self, entry: os.DirEntry[str], name: str) -> bool:
+        """`lost+found` belongs to the file system. Any other unreadable directory may hold wanted files."""
+        if os.access(entry, os.R_OK | os.X_OK, effective_ids=True):
+            return not is_root(Path(entry))
+        if name.rpartition("/")[2] == "lost+found":
+            self.result.left_out[f"{name}/"] = "not readable"
+        else:
+            self.bad_files.append(f"'{name}' cannot be read: permission denied")
+        return False
 
     def _is_unpublished(self, entry: os.DirEntry[str]) -> bool:
         """A symlink does not bring back an unpublished file. Marks above the directory itself do not count."""

@@ -86,6 +86,7 @@ class PullSet:
         self._scheme_pulls: list[SchemePull] = []
         self._helpers: list[Pull] = []
         self._small: SmallJobs | None = None
+        self._planned: list[PulledFile] = []  # of a dry run
         self._merged_sources: dict[Sources, Sources] = {}
         self._stop = StopSignal()
         self._beginning: SchemePull | None = None  # it reads small files, and has no jobs here yet
@@ -181,10 +182,6 @@ class PullSet:
             )
         if options.is_dry and has_schemes:
             raise UsageError("a dry run lists no files of a model")
-        if options.selects is not None and has_files:
-            log.warning(
-                "--include and --exclude do not apply to a single file, or to pointer files outside a work tree"
-            )
 
     def _lock_key(self, wanted: Sequence[Wanted]) -> tuple[Path, str]:
         """The destination, and what makes pulls equal. A pull with other sources or limits may be much faster."""
@@ -202,6 +199,7 @@ class PullSet:
 
     async def _resolve(self, targets: Sequence[str], names: Names) -> list[Wanted]:
         wanted: list[Wanted] = []
+        has_found = False
         patient_until = asyncio.get_running_loop().time() + self._options.wait_peers_s
         for target in targets:
             try:
@@ -216,8 +214,24 @@ class PullSet:
             if not found:
                 self._notes.append(f"{target}: no pointer files there, nothing to do")
                 self._notes += filter(None, [self._dest_hint(target)])
-            wanted += found
+            wanted += [each for each in found if self._is_selected(each, target)]
+            has_found |= bool(found)
+        if has_found and not wanted and len(targets) == len(self._targets):
+            self._unknown.append((targets[0], NotFoundError("--include and --exclude select no file")))
         return wanted
+
+    def _is_selected(self, wanted: Wanted, target: str) -> bool:
+        """Filters see a single file by its name, and pointer files by their paths in the directory TARGET."""
+        selects = self._options.selects
+        if selects is None or self._is_tree(wanted):
+            return True
+        if wanted.name == str(wanted.oid):
+            log.warning("--include and --exclude apply to %s only if it is a directory", wanted.name)
+            return True
+        top = one_spelling(self._cwd / target)
+        if wanted.target is not None and top in wanted.target.parents:
+            return selects(str(wanted.target.relative_to(top)))
+        return selects(wanted.name)
 
     def _dest_hint(self, target: str) -> str | None:
         """The last of several TARGETs may be meant as the destination, as with cp."""
@@ -316,6 +330,9 @@ class PullSet:
         await self._stop.run(plan.check, self._disk, scheme_pulls)
         if self._options.is_dry:
             await self._stop.run(plan.rehearse, removes=not self._unknown)
+            self._planned = [
+                PulledFile(job.wanted.oid, job.path, job.wanted.size or 0) for job in plan.jobs()
+            ]
             return
         self._jobs.extend(await self._stop.run(plan.begin_files))
         for holder in plan.directories:
@@ -625,7 +642,7 @@ class PullSet:
         """The summary of the finished command."""
         pulls = [*(job.pull for job in self._jobs if job.pull is not None), *self._helpers]
         return PullSummary(
-            files=[PulledFile(job.wanted.oid, job.path, job.size) for job in self._jobs],
+            files=self._planned or [PulledFile(job.wanted.oid, job.path, job.size) for job in self._jobs],
             tally=self.tally(),
             removed=self._originals.removed,
             set_aside=self._originals.set_aside,

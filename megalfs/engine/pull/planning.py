@@ -77,7 +77,7 @@ class Plan:
         conflicts.check_targets([job for job in self._files if job not in self._former_trees])
         is_alone = len(self._files) + len(by_directory) + len(scheme_pulls) == 1
         if not is_alone:
-            conflicts.claim((job.target, str(job.wanted.oid)) for job in self._jobs())
+            conflicts.claim((job.target, str(job.wanted.oid)) for job in self.jobs())
         for pull in scheme_pulls:
             try:
                 pull.check(conflicts, is_alone=is_alone)
@@ -142,7 +142,8 @@ class Plan:
         for holder in self.directories:
             holder.close()
 
-    def _jobs(self) -> Iterator[Job]:
+    def jobs(self) -> Iterator[Job]:
+        """The jobs of all files, after `check`."""
         yield from self._files
         for jobs in self.directories.values():
             yield from jobs

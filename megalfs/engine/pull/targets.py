@@ -10,7 +10,7 @@ import logging
 import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -41,6 +41,7 @@ log = logging.getLogger(__name__)
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 _OID = re.compile(r"(?:sha256:)?[0-9a-fA-F]{64}\Z")
 _SHORT = re.compile(r"[0-9a-fA-F]{6,63}\Z")
+_CODE = re.compile(r"\W*([0-9]{4})[\W_]*([a-z]+)[\W_]+([a-z]+)[\W_]+([a-z]+)\W*")
 _ADDRESS = re.compile(r"[^/:\s]+:[0-9]{1,5}\Z")
 _HUB_PAGE = re.compile(r"https?://huggingface\.co/((?:datasets/|spaces/)?[^/?#]+/[^/?#]+)/?\Z")
 _PATH = re.compile(r"~?\.{0,2}/|\.{1,2}\Z")  # never a name: `/x`, `./x`, `../x`, `~/x`, `.`
@@ -115,6 +116,26 @@ def read_target(text: str, *, cwd: Path) -> Target:
             raise NotFoundError(f"no such file: '{escape_for_terminal(text)}'")
         return Target(text, "file", path)
     return Target(text, "name", path)
+
+
+def check_no_code(texts: Sequence[str]) -> None:
+    """Raises UsageError for a code of `send`. As a name, its secret words would be sent to other machines."""
+    for text in (*texts, " ".join(texts)):
+        found = _CODE.fullmatch(text.lower())
+        if found is not None and not os.path.lexists(text) and _are_code_words(found.groups()[1:]):
+            hint = f"megalfs receive {'-'.join(found.groups())}"
+            raise UsageError("this is a code of megalfs send, not a name", hint=hint)
+
+
+def _are_code_words(words: Sequence[str]) -> bool:
+    """Misspelt words still give the secret away. They count if they are near a code word, and one word is right."""
+    from difflib import get_close_matches
+
+    from mnemonic import Mnemonic
+
+    known = Mnemonic("english").wordlist
+    wrong = [word for word in words if word not in known]
+    return len(wrong) < len(words) and all(get_close_matches(word, known, cutoff=0.75) for word in wrong)
 
 
 def _read_link(text: str, path: Path) -> Target:
@@ -331,7 +352,8 @@ def describe(store: Store, text: str) -> dict[str, object]:
     """Describes a TARGET: its kind, its oid if known, its size, and whether it is here. Raises like a pull."""
     target = read_target(text, cwd=Path.cwd())
     if target.kind == "directory":
-        return {"kind": target.kind, "pointers": len(target.wanted)}
+        size = sum(each.size or 0 for each in target.wanted)
+        return {"kind": target.kind, "pointers": len(target.wanted), "size": size}
     blob = _blob_of(store, target)
     if target.kind == "name":
         parse_name(text)

@@ -68,4 +68,6 @@ def _file_path(hub: Hub, repo: HfRepo, oid: Oid) -> str:
 
 
 def _asking(request: web.Request) -> dict[str, str]:
-    return {name: request.headers[name] for name in ("User-Agent", "Accept") if name in request.headers}
+    """Ollama's own name also goes with the requests that it sends under that of Go's library."""
+    agent = request.headers["User-Agent"] if is_ollama(request) else "ollama/0"
+    return {"User-Agent": agent, "Accept": request.headers.get("Accept", "*/*")}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -10,8 +11,9 @@ from msgspec import Struct, field
 from megalfs.engine.net import reach
 from megalfs.engine.protocol.link import HF_SCHEME
 from megalfs.engine.writing.mirror import HUB_CACHE
-from megalfs.errors import UsageError
+from megalfs.errors import MegalfsError, UsageError
 from megalfs.hub.core.excerpt import Share
+from megalfs.hub.core.pages import target_of_page
 from megalfs.hub.others import found_models
 from megalfs.hub.pull.target import HfAccess, HfTarget
 
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
     from megalfs.engine.pull.options import PullOptions, SchemePull
     from megalfs.engine.writing.originals import Originals
 
+log = logging.getLogger(__name__)
+
 
 class HfScheme(Struct, frozen=True):
     """The Hub as this user sees it, and the parts to pull of its models."""
@@ -31,12 +35,26 @@ class HfScheme(Struct, frozen=True):
 
     def takes(self, target: str) -> bool:
         """Whether a TARGET names a repository of the Hub."""
-        return target.startswith(HF_SCHEME)
+        return target_of_page(target, self.access.hub.url).startswith(HF_SCHEME)
+
+    def _parse(self, target: str) -> HfTarget:
+        return HfTarget.parse(target_of_page(target, self.access.hub.url))
 
     def describe(self, target: str) -> dict[str, object]:
-        """The repository and the revision, without a request."""
-        named = HfTarget.parse(target)
-        return {"kind": "hub", "repository": named.repo.path, "revision": named.revision}
+        """The repository and the revision. It has the files too, unless the Hub is off or away."""
+        named = self._parse(target)
+        facts: dict[str, object] = {"kind": "hub", "repository": named.repo.path, "revision": named.revision}
+        try:
+            files = self.access.logged_in().files(named).files
+        except MegalfsError as error:
+            if not (error.is_retryable or self.access.is_offline or not self.access.hub.url):
+                raise
+            log.warning("the files of %s are unknown: %s", named.repo.path, error)
+            return facts
+        if self.share:
+            log.warning("these are whole files; --layers and --experts fetch parts of them")
+        listed = [{"path": file.path, "size": file.size} for file in files]
+        return facts | {"size": sum(file.size for file in files), "files": listed}
 
     def prepare(self, node: PeerNode, targets: Sequence[str]) -> None:
         """Offers the models that this user has already to every pull of the command."""
@@ -60,9 +78,12 @@ class HfScheme(Struct, frozen=True):
     ) -> SchemePull:
         """The pull of one model."""
         from megalfs.hub.pull.model import HfPull  # with its modules, 4 % of a pull's start
+        from megalfs.hub.pull.one_file import HfFilePull, names_file
 
-        named = HfTarget.parse(target)
+        named = self._parse(target)
         directory = None if options.dest is None else cwd / options.dest
+        if directory and not (options.is_dest_directory or self.share) and names_file(named, directory):
+            return HfFilePull(node, options, named, directory, self.access, originals)
         if self.share and directory is None:  # never the cache, whose files are whole
             directory = cwd / named.repo.name.rpartition("/")[2]
         return HfPull(node, options, named, directory, self.access, self.share, originals)

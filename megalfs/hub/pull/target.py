@@ -10,7 +10,7 @@ from __future__ import annotations
 import glob
 import logging
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatch
 from functools import partial
@@ -191,6 +191,9 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         found = [file for file in all_files if target.names(file.path)]
         if literal := target.path or target.pattern:  # a name such as a[1].txt is a pattern too
             found = [file for file in found if f"{file.path}/".startswith(f"{literal}/")] or found
+        for pattern in () if self.may_choose_none else _parts((*self.include, *self.exclude)):
+            if not any(_fits(file.path, [pattern]) for file in found):
+                log.warning("the pattern %r matches no file of %s", pattern, repo.path)
         found = self.chosen(found)
         if not found and not self.may_choose_none:
             what = repr(target.pattern) if target.pattern else "such file"
@@ -254,9 +257,14 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         return found if found is not None and any(target.names(file.path) for file in found.files) else None
 
 
-def _fits(path: str, patterns: Iterable[str]) -> bool:
+def _parts(patterns: Iterable[str]) -> list[str]:
+    """Splits lists such as `*.json,*.txt`, which git-lfs takes too."""
+    return [part.strip() for each in patterns for part in each.split(",") if part.strip()]
+
+
+def _fits(path: str, patterns: Sequence[str]) -> bool:
     """Matches as the Hub's clients do, which read a backslash as a separator."""
-    path, *patterns = (each.replace("\\", "/") for each in (path, *patterns))
+    path, *patterns = (each.replace("\\", "/") for each in (path, *patterns, *_parts(patterns)))
     return any(fnmatch(path, f"{each}*" if each.endswith("/") else each) for each in patterns)
 
 

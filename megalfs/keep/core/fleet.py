@@ -308,12 +308,12 @@ def _slow(seen: list[SeenMachine]) -> list[FleetFinding]:
 
 
 def sentence(seen: list[SeenMachine], needing: int) -> str:
-    """`46 of 64 machines have everything. 16 fetch. 2 need you.`"""
+    """`46 of 64 machines have everything. 16 are fetching. 2 need you.`"""
     if not seen:
         return "No machine has reported yet."
     whole = sum(each.seen_s < SILENT_S and all(k.state == "ready" for k in each.state.kept) for each in seen)
     busy = sum(any(k.state == "fetching" for k in each.state.kept) for each in seen if each.seen_s < SILENT_S)
     parts = [f"{whole} of {len(seen)} machines {'has' if whole == 1 else 'have'} everything."]
-    parts += [f"{busy} {'fetches' if busy == 1 else 'fetch'}."] if busy else []
+    parts += [f"{busy} {'is' if busy == 1 else 'are'} fetching."] if busy else []
     parts += [f"{needing} {'needs' if needing == 1 else 'need'} you."] if needing else []
     return " ".join(parts)

@@ -190,8 +190,7 @@ def test_missing_repositories_revisions_and_files_are_reported(machine: Megalfs)
     ):
         done = machine.run("pull", target, "--no-discover")
         assert (done.code, done.err.count("\n")) == (code, done.err.count("megalfs:")), done.err
-    shown = machine.ok("pull", "-n", "hf://acme/minilm@v1/x").out
-    assert shown == "hf://acme/minilm@v1/x: kind=hub repository=acme/minilm revision=v1\n"
+    assert machine.run("pull", "-n", "hf://acme/minilm@v1/x").code == 3
 
 
 @pytest.mark.parametrize(

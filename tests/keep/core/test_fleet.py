@@ -40,7 +40,7 @@ def test_findings_list_the_machines_that_need_attention() -> None:
     assert found["slow"][0] == found["full"][0] == "slow"
     assert found["expired"] == ("slow", "the name has expired"), "the local version stays"
     assert found.keys() == {"dead", "broken", "slow", "full", "expired"}
-    assert sentence(seen, 2) == "3 of 9 machines have everything. 4 fetch. 2 need you."
+    assert sentence(seen, 2) == "3 of 9 machines have everything. 4 are fetching. 2 need you."
     assert len(fleet.seen(now=90_000.0)) == 0, "after a day they are forgotten"
 
 

@@ -6,7 +6,7 @@ The syntax is that of .gitignore. A directory matches everything in it. A patter
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import lru_cache
 
 from msgspec import Struct
@@ -45,6 +45,11 @@ class Filter(Struct, frozen=True):
     def is_wanted(self, path: str) -> bool:
         """Whether a path below the top of the work tree, or of a tree, is to be pulled."""
         return (not self.include or self._has(self.include, path)) and not self._has(self.exclude, path)
+
+    def unmatched(self, paths: Collection[str]) -> list[str]:
+        """The patterns that match none of these paths."""
+        patterns = (*self.include, *self.exclude)
+        return [each for each in patterns if not any(self._has([each], path) for path in paths)]
 
     def _has(self, patterns: Iterable[str], path: str) -> bool:
         flags = re.DOTALL | (re.IGNORECASE if self.ignores_case else re.NOFLAG)

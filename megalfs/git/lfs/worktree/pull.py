@@ -9,7 +9,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, closing, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -73,9 +73,9 @@ async def pull_targets(
         run_pull, store=store, settings=settings, cwd=Path.cwd(), on_progress=on_progress, stop=stop
     )
     if plan is None:
-        if include or exclude:
-            options = replace(options, selects=Filter.of(include, exclude).is_wanted)
-        return await run(targets, options, on_done=on_done)
+        with closing(_Selecting(Filter.of(include, exclude))) as selects:
+            options = replace(options, selects=selects) if include or exclude else options
+            return await run(targets, options, on_done=on_done)
 
     def done(summary: PullSummary) -> None:
         plan.settle(store, reasons)
@@ -111,6 +111,26 @@ async def pull_targets(
         except MegalfsError:
             await asyncio.to_thread(plan.settle, store, reasons)  # the files that did arrive
             raise
+
+
+class _Selecting:
+    """A filter that remembers the paths that it was asked about."""
+
+    def __init__(self, patterns: Filter) -> None:
+        self._patterns = patterns
+        self._paths: set[str] = set()
+
+    def __call__(self, path: str) -> bool:
+        self._paths.add(path)
+        return self._patterns.is_wanted(path)
+
+    def __repr__(self) -> str:
+        return repr(self._patterns)  # a part of the pull's lock
+
+    def close(self) -> None:
+        """Warns of the patterns that have matched none of them."""
+        for pattern in self._patterns.unmatched(self._paths) if self._paths else ():
+            log.warning("the pattern %r matches no file", pattern)
 
 
 async def _locate(

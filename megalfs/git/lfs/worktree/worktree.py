@@ -8,6 +8,7 @@ file that was pulled.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
@@ -21,7 +22,7 @@ from megalfs.engine.disk.stamp import ChangedError
 from megalfs.engine.formats.pointer import Pointer
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.publish.ingest import take_up
-from megalfs.engine.pull.targets import pointer_at
+from megalfs.engine.pull.targets import files_below, pointer_at
 from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.index import Place
 from megalfs.engine.writing.link_file import link_file
@@ -58,6 +59,8 @@ if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.store.reasons import Reasons
     from megalfs.git.lfs.client.client import LfsClient
+
+log = logging.getLogger(__name__)
 
 PATTERNS_PER_COMMAND = 200
 
@@ -247,6 +250,11 @@ class WorkTreePull(Struct, frozen=True):
         }
         if not pointers and not (wanted.include or wanted.exclude) and not tree.has_lfs_files(paths):
             return None  # the targets may be published names
+        if include or exclude:
+            below = (each for path in paths for each in (files_below(path) if path.is_dir() else [path]))
+            names = [os.path.relpath(each.parent.resolve() / each.name, tree.top) for each in below]
+            for pattern in Filter.of(include, exclude, ignores_case=wanted.ignores_case).unmatched(names):
+                log.warning("the pattern %r matches no file", pattern)
         left = tree.unsettled(paths, wanted)
         replaced = {
             name: each for name, each in left.items() if name not in pointers and not each[1].extensions
