@@ -118,7 +118,11 @@ class P2pNode:
         self.git_environ = self.megalfs.environ | AUTHOR | {
             "MEGALFS_ROOT": str(self.megalfs.root),
         }  # fmt: skip
-        self.key = str(Root.open(self.megalfs.root, create=True).identity.create_key().public)
+        self._is_other = "PYTHONPATH" in environ  # an older release refuses a root that this one has opened
+        if self._is_other:
+            self.key = str(self.megalfs.ok("auth", "init", "--json").records[0]["key"])
+        else:
+            self.key = str(Root.open(self.megalfs.root, create=True).identity.create_key().public)
 
     def start(self, *argv: object, addr: str = "127.0.0.1:0") -> P2pNode:
         """Runs `node start`."""
@@ -210,6 +214,9 @@ class P2pNode:
 
     def repos(self) -> dict[str, dict[str, object]]:
         """The entries of `repo list --json` by name. Read in this process, because tests poll them."""
+        if self._is_other:
+            listed = self.megalfs.run("repo", "list", "--json").records
+            return {str(fields["name"]): fields for fields in listed if "name" in fields}
         try:
             root = Root.open(self.megalfs.root, create=False)
             with closing(Repos(root)) as repos:

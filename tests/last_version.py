@@ -1,4 +1,4 @@
-"""The version before this one: a wheel, built from its commit when it is first needed and kept in `.cache`."""
+"""The releases before this one: wheels, built from their commits when first needed and kept in `.cache`."""
 
 from __future__ import annotations
 
@@ -12,39 +12,53 @@ import pytest
 from processes import REPOSITORY
 from real.parts import alone
 
-__all__ = ["last"]
+__all__ = ["first", "last", "release"]
 
-# The commit that was released last.
-LAST = "b3f75ce5010eaeffdffc89df84138b31a18d6469"
+FIRST = "b3f75ce5010eaeffdffc89df84138b31a18d6469"  # it has no record log
+LAST = "e82bafcd63d24f41c8dedef0412c0021dfa2953a"
 CACHE = REPOSITORY / ".cache" / "releases"
 
 
 @pytest.fixture(scope="session")
 def last() -> Path:
     """Where the last version is installed, for PYTHONPATH."""
-    return install_last()
+    return install(LAST)
 
 
-def install_last() -> Path:
-    """As the fixture; this takes a minute, once."""
-    place = CACHE / f"{LAST}-{sys.implementation.cache_tag}"
+@pytest.fixture(scope="session")
+def first() -> Path:
+    """As `last`, for the first release."""
+    return install(FIRST)
+
+
+@pytest.fixture(scope="session", params=[FIRST, LAST], ids=["first", "last"])
+def release(request: pytest.FixtureRequest) -> Path:
+    """As `last`, for each release in turn."""
+    return install(request.param)
+
+
+def install(commit: str) -> Path:
+    """Installs a release; this takes a minute, once."""
+    place = CACHE / f"{commit}-{sys.implementation.cache_tag}"
     with alone(place):
         if not place.exists():
             if subprocess.run(
-                ["git", "cat-file", "-e", LAST], cwd=REPOSITORY, capture_output=True
+                ["git", "cat-file", "-e", commit], cwd=REPOSITORY, capture_output=True
             ).returncode:
-                pytest.skip(f"this clone has no commit {LAST[:12]}: git fetch --unshallow")
-            work = CACHE / "making"
+                pytest.skip(f"this clone has no commit {commit[:12]}: git fetch --unshallow")
+            work = CACHE / f"making-{place.name}"
             shutil.rmtree(work, ignore_errors=True)
-            build(work).rename(place)
+            build(commit, work).rename(place)
             shutil.rmtree(work)
     return place
 
 
-def build(work: Path) -> Path:
-    """Builds a wheel of the last version as people do, from its sources alone, and installs it."""
+def build(commit: str, work: Path) -> Path:
+    """Builds a wheel of a release as people do, from its sources alone, and installs it."""
     work.mkdir(parents=True)
-    source = subprocess.run(["git", "archive", LAST], cwd=REPOSITORY, capture_output=True, check=True).stdout
+    source = subprocess.run(
+        ["git", "archive", commit], cwd=REPOSITORY, capture_output=True, check=True
+    ).stdout
     (work / "source").mkdir()
     subprocess.run(["tar", "-x", "-C", work / "source"], input=source, check=True)
     pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]

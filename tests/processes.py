@@ -52,7 +52,8 @@ def environment(home: Path, more: Mapping[str, str] | None = None) -> dict[str, 
     kept |= {"HOME": str(home), "XDG_CONFIG_HOME": str(home / ".config"), "NO_PROXY": "*"}
     kept["MEGALFS_DISCOVER"] = "false"  # no multicast; the test of the LAN asks for it, on loopback
     kept["MEGALFS_HUB_UPSTREAM"] = ""  # tests have their own: stand_in_hub.py
-    kept["PATH"] = os.pathsep.join([str(warm.directory()), kept["PATH"]])
+    programs = Path((more or {}).get("PYTHONPATH", REPOSITORY), "bin")  # an installed release has its own
+    kept["PATH"] = os.pathsep.join([str(programs if programs.is_dir() else warm.directory()), kept["PATH"]])
     kept["PYTHONPATH"] = os.pathsep.join([str(REPOSITORY), *filter(None, [kept.get("PYTHONPATH")])])
     return kept | dict(more or {})
 

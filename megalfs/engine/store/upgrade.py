@@ -23,6 +23,7 @@ from megalfs.engine.disk.files import (
     fsync_dir,
     has_bytes,
     map_os_errors,
+    sync_files,
     sync_noted,
     unlock,
     write_atomic,
@@ -79,6 +80,9 @@ def downgrade(access: BlobAccess, write_sidecars: Callable[[], None]) -> None:
         _close(access)
         _check_unused(root, "another process")
         write_sidecars()
+        sync_noted()
+        sync_files(entries(root.places))
+        access.index.log.path.unlink(missing_ok=True)  # it would revive what a release without a log removes
         words = key_log(root.host, HUB_ANSWERS).read()
         shared = "".join(f"\n{oid}" for oid, word in words.items() if word == "public")
         write_atomic(root.host / "shared-models", shared.encode(), durable=True)

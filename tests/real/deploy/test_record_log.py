@@ -1,4 +1,4 @@
-"""The released version has no record log, and shares a root with this version."""
+"""The first release has no record log. Its roots get one, and its hosts share a root with this version."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 from helpers_store import end, random_bytes, start
-from last_version import last
+from last_version import first
 from processes import Megalfs
 
-__all__ = ["last"]
+__all__ = ["first"]
 
 
 @pytest.fixture
-def old(last: Path, tmp_path: Path) -> Iterator[Megalfs]:
-    node = Megalfs(tmp_path / "node", environ={"PYTHONPATH": str(last)})
+def old(first: Path, tmp_path: Path) -> Iterator[Megalfs]:
+    node = Megalfs(tmp_path / "node", environ={"PYTHONPATH": str(first)})
     yield node
     node.close()
 
@@ -42,16 +42,16 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 
 def listed(node: Megalfs) -> dict[str, object]:
-    """All that `ls` knows, except manifests."""
-    return {row["oid"]: row | {"manifests": None} for row in node.ok("ls", "--json").records}
+    """All that `ls` knows in both versions, except manifests."""
+    hidden = dict.fromkeys(("manifests", "readable_by", "reasons"))
+    return {row["oid"]: row | hidden for row in node.ok("ls", "--json").records}
 
 
-def test_a_released_node_serves_what_the_new_command_writes(
-    old: Megalfs, new: Megalfs, tmp_path: Path
-) -> None:
+def test_a_released_node_serves_what_this_version_wrote(old: Megalfs, new: Megalfs, tmp_path: Path) -> None:
     publish(old, "before")
-    running = old.serve("node", "start", "--addr", "127.0.0.1:0")
     publish(new, "after")
+    new.ok("repair", "--downgrade")
+    running = old.serve("node", "start", "--addr", "127.0.0.1:0")
     for name, environ in (("new", {}), ("old", old.environ)):
         other = Megalfs(tmp_path / name, environ=environ)
         other.ok("pull", "before", "after", "--peer", running.address)
@@ -59,7 +59,7 @@ def test_a_released_node_serves_what_the_new_command_writes(
         other.ok("pull", "after", "--peer", running.address)
         for each in ("before", "after"):
             assert contents(other.directory / each) == contents(old.directory / each)
-    one = new.ok("info", "after/5000", "--json").records[0]["oid"]
+    one = old.ok("info", "after/5000", "--json").records[0]["oid"]
     Megalfs(tmp_path / "one").ok("pull", one, "-o", "file", "--peer", running.address)
     assert (tmp_path / "one" / "file").read_bytes() == (old.directory / "after" / "5000").read_bytes()
 
@@ -69,13 +69,15 @@ def test_a_root_survives_a_downgrade_and_an_upgrade(old: Megalfs, new: Megalfs) 
     running = new.serve("node", "start", "--addr", "127.0.0.1:0")
     kept = Path(new.ok("keep", "m").out.strip())
     running.stop()
-    (new.root / "repos.sqlite").unlink()  # as it was before this version
-    assert listed(old) == listed(new)
+    before = listed(new)
+    new.ok("repair", "--downgrade")
+    assert listed(old) == before
     running = old.serve("node", "start", "--addr", "127.0.0.1:0")
     assert contents(Path(old.ok("keep", "m").out.strip())) == contents(kept) == contents(old.directory / "m")
     running.stop()
 
     publish(new, "other")
+    new.ok("repair", "--downgrade")
     old.ok("verify")
     old.ok("pin", "m/10")
     old.ok("rm", "other")
@@ -87,11 +89,11 @@ def test_a_root_survives_a_downgrade_and_an_upgrade(old: Megalfs, new: Megalfs) 
 
 def test_after_a_downgrade_the_released_version_needs_no_log(old: Megalfs, new: Megalfs) -> None:
     publish(new, "m")
-    before = new.ok("ls", "--json").records
+    before = listed(new)
     new.ok("repair", "--downgrade")
-    assert old.ok("ls", "--json").records == before
+    assert listed(old) == before
     old.ok("repair")
-    assert old.ok("ls", "--json").records == before
+    assert listed(old) == before
     assert old.ok("info", "m/10", "--json").records[0]["signed_by"]
     old.ok("pull", "m", "-o", "copy", "--wait-peers", "1")
     assert contents(old.directory / "copy") == contents(old.directory / "m")
@@ -114,12 +116,13 @@ KILLED = """
 
 def test_a_kill_while_the_index_is_migrated(old: Megalfs, new: Megalfs) -> None:
     publish(old, "before")
-    before = old.ok("ls", "--json").records
+    before = listed(old)
     assert end(start(KILLED, old.root)) == -signal.SIGKILL
-    assert old.ok("ls", "--json").records == new.ok("ls", "--json").records == before
+    assert listed(new) == before
 
     publish(new, "after")
     whole = new.ok("ls", "--json").records
+    new.ok("repair", "--downgrade")
     old.ok("repair")  # builds an index without the log
     assert end(start(KILLED, old.root)) == -signal.SIGKILL
     assert new.ok("ls", "--json").records == whole
@@ -149,13 +152,13 @@ HOST = """
 """
 
 
-def test_hosts_of_both_versions_share_a_root(new: Megalfs, last: Path) -> None:
+def test_hosts_of_both_versions_share_a_root(new: Megalfs, first: Path) -> None:
     publish(new, "data")
-    assert end(start(HOST, new.directory, "a", last)) == 0
+    assert end(start(HOST, new.directory, "a", first)) == 0
     places = new.directory / "home" / "hosts" / ("a" * 32) / "places"
     before = contents(places)
     assert end(start(HOST, new.directory, "b")) == 0
-    for host, *version in (("a", last), ("b",)):
+    for host, *version in (("a", first), ("b",)):
         shutil.rmtree(new.directory / host)  # its index
         assert end(start(HOST, new.directory, host, *version)) == 0
     assert contents(places) == before

@@ -11,13 +11,13 @@ from random import Random
 import pytest
 from gateways import behind_gateway
 from helpers_p2p import P2pNode
-from last_version import last
+from last_version import CACHE, first, last, release
 from machines import Lan, lan
 from processes import REPOSITORY, Megalfs, wait_until
 from s3_server import KEYS, s3
 from stand_in_hub import StandInHub, example
 
-__all__ = ["lan", "last", "s3"]
+__all__ = ["first", "lan", "last", "release", "s3"]
 
 WAYS = ["old to new", "new to old"]
 Makers = tuple[Callable[..., P2pNode], Callable[..., P2pNode]]
@@ -80,7 +80,7 @@ def test_machines_of_both_versions_keep_a_model(
 
 
 def test_many_small_files_come_from_the_other_version(pair: Makers) -> None:
-    """Enough files for a request for referrals, which the last version does not know."""
+    """Enough files for a request for referrals."""
     gives, takes = pair
     store, gpu = gives("store").megalfs, takes("gpu", MEGALFS_DISCOVER="true").megalfs
     (store.directory / "set").mkdir()
@@ -111,16 +111,15 @@ def test_repositories_are_shared_between_both_versions(pair: Makers) -> None:
     )
 
 
-def test_a_root_of_the_last_version_is_taken_over(last: Path, tmp_path: Path) -> None:
+def test_a_root_of_a_release_is_taken_over(release: Path, tmp_path: Path) -> None:
     """A node keeps and serves its content across a stop, an upgrade and a start, and across the downgrade."""
-    node = Megalfs(tmp_path / "node", environ={"PYTHONPATH": str(last)})
+    node = Megalfs(tmp_path / "node", environ={"PYTHONPATH": str(release)})
     try:
         content(node, 1)
         link = node.ok("publish", "m", "--name", "m", "--json").records[0]["link"]
         kept = node.environ | {"MEGALFS_KEEP": "m"}
         node.environ = kept
         node.serve("node", "start", "--addr", "127.0.0.1:0").stop()
-        before = (node.root / "repos.sqlite").read_bytes()
         node.environ = kept | {"PYTHONPATH": str(REPOSITORY)}
         running = node.serve("node", "start", "--addr", "127.0.0.1:0")
         assert node.ok("keep", "m").out.strip().endswith("m")
@@ -133,7 +132,7 @@ def test_a_root_of_the_last_version_is_taken_over(last: Path, tmp_path: Path) ->
         wait_until(lambda: config.read_text() == "2", "the new version of megalfs switches the model")
         assert len(node.ok("versions", "m", "--json").records) == 2
         running.stop()
-        (node.root / "repos.sqlite").write_bytes(before)
+        node.ok("repair", "--downgrade")
         node.environ = kept
         running = node.serve("node", "start", "--addr", "127.0.0.1:0")
         assert node.ok("keep", "m").out.strip().endswith("m")
@@ -146,19 +145,21 @@ def test_a_root_of_the_last_version_is_taken_over(last: Path, tmp_path: Path) ->
 
 def test_one_version_continues_the_pull_of_the_other(pair: Makers) -> None:
     gives, takes = pair
-    store, first, second = gives("store").megalfs, gives("first").megalfs, takes("second").megalfs
+    store, begins, ends = gives("store").megalfs, gives("begins").megalfs, takes("ends").megalfs
     weights = Random(1).randbytes(30_000_000)
     (store.directory / "w").write_bytes(weights)
     seeder = store.seed("w")
-    pull = ("pull", seeder.link, "-o", first.directory / "w", "--json")
-    running = first.start(*pull, "--limit-down", "1M")
+    pull = ("pull", seeder.link, "-o", begins.directory / "w", "--json")
+    running = begins.start(*pull, "--limit-down", "1M")
     wait_until(
         lambda: any(each.get("bytes_verified", 0) > 2e6 for each in running.records), "a part has arrived"
     )
     running.stop(signal.SIGINT)
-    second.root = first.root
-    assert 0 < second.ok(*pull).records[-1]["bytes_fetched"] < len(weights)
-    assert (first.directory / "w").read_bytes() == weights
+    if str(CACHE) not in begins.environ["PYTHONPATH"]:
+        begins.ok("repair", "--downgrade")
+    ends.root = begins.root
+    assert 0 < ends.ok(*pull).records[-1]["bytes_fetched"] < len(weights)
+    assert (begins.directory / "w").read_bytes() == weights
 
 
 def test_a_private_file_stays_private_in_a_copy_by_the_other_version(pair: Makers) -> None:
@@ -208,9 +209,9 @@ def test_a_relay_connects_both_versions(lan: Lan, last: Path, old: tuple[str, ..
     assert (bob.home / "w").read_bytes() == (ann.home / "w").read_bytes()
 
 
-def test_an_update_spares_what_the_last_version_may_have_published(last: Path, tmp_path: Path) -> None:
+def test_an_update_spares_what_the_first_release_may_have_published(first: Path, tmp_path: Path) -> None:
     """That version has no record of the files that its pulls wrote."""
-    ann, bob = Megalfs(tmp_path / "ann"), Megalfs(tmp_path / "bob", environ={"PYTHONPATH": str(last)})
+    ann, bob = Megalfs(tmp_path / "ann"), Megalfs(tmp_path / "bob", environ={"PYTHONPATH": str(first)})
     for node, directory, names in ((ann, "1/d", "abcd"), (ann, "2/d", "bd"), (bob, "d", "ab")):
         (node.directory / directory).mkdir(parents=True)
         for name in names:
