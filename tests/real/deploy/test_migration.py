@@ -1,0 +1,261 @@
+"""Roots that the releases made get their reasons: whole, once, and never with more readers."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from textwrap import dedent
+
+import pytest
+from askers import EVERYONE, NOBODY, Askers
+from helpers_lfs import Person, requires_git_lfs
+from helpers_store import end, start
+from last_version import release
+from processes import REPOSITORY, Megalfs
+from stand_in_hub import READER, StandInHub
+
+__all__ = ["release"]
+
+NODE = ("node", "start", "--addr", "127.0.0.1:0")
+BOB, CAT = frozenset({"bob"}), frozenset({"cat"})
+PATHS = {
+    "open/small": EVERYONE,
+    "open/large": EVERYONE,
+    "vault/small": BOB,
+    "vault/large": BOB,
+    "single": CAT,
+}
+
+
+def blobs(*labels: str) -> dict[str, bytes]:
+    return {label: Random(label).randbytes(100 if "small" in label else 1_200_000) for label in labels}
+
+
+def write(directory: Path, *labels: str) -> None:
+    for label, content in blobs(*labels).items():
+        (directory / label).parent.mkdir(parents=True, exist_ok=True)
+        (directory / label).write_bytes(content)
+
+
+class Host:
+    """One root, with the commands of a release and of this version."""
+
+    def __init__(self, directory: Path, release: Path) -> None:
+        self.old = Person(directory / "ann", {"PYTHONPATH": str(release)})
+        self.new = Person(directory / "ann")
+        self.new.started = self.old.started
+        self.askers = Askers(directory)
+
+    def publish_paths(self) -> None:
+        write(self.old.directory, *PATHS)
+        self.old.ok("publish", "open")
+        self.old.ok("publish", "vault", *self.askers.flags("bob"))
+        self.old.ok("publish", "single", *self.askers.flags("cat"))
+
+    def readers(self, version: Megalfs, *labels: str) -> dict[str, frozenset[str]]:
+        node = version.serve(*NODE)
+        try:
+            return self.askers.readers(node.address, blobs(*labels))
+        finally:
+            node.stop()
+
+
+@pytest.fixture
+def host(release: Path, tmp_path: Path) -> Iterator[Host]:
+    made = Host(tmp_path, release)
+    yield made
+    made.old.close()
+
+
+@requires_git_lfs
+def test_every_kind_of_file_keeps_its_readers(host: Host, tmp_path: Path) -> None:
+    old, new, askers = host.old, host.new, host.askers
+    host.publish_paths()
+    with StandInHub().running() as hub:
+        for name in ("gated", "free"):
+            hub.add(f"acme/{name}", blobs(f"{name}.bin"), is_gated=name == "gated")
+            old.environ |= {"MEGALFS_HUB_UPSTREAM": hub.url, "HF_TOKEN": READER}
+            old.ok("pull", f"hf://acme/{name}")
+    old.environ["MEGALFS_HUB_UPSTREAM"] = ""
+
+    source = Person(tmp_path / "source").install()
+    source.started = old.started
+    write(source.directory, "copy")
+    key = old.ok("auth", "show", "-q").out.strip()
+    link = source.ok("publish", "copy", "--reader", key, *askers.flags("cat")).out.strip()
+    old.ok("pull", link, "--peer", source.serve(*NODE).address)
+
+    old.git("init", "-q", work := old.directory / "work")
+    (work / ".gitattributes").write_text("*.bin filter=lfs diff=lfs merge=lfs -text\n")
+    old.commit(work, blobs("repo.bin"))
+    old.ok(
+        "repo",
+        "add",
+        "--path",
+        work,
+        "--reader",
+        source.ok("auth", "show", "-q").out.strip(),
+        *askers.flags("bob"),
+    )
+    node = old.serve(*NODE)
+    source.git(
+        "clone", f"p2p://{key}/work.git?addr=127.0.0.1:{node.ready['link_port']}"
+    )  # it takes the file in
+    expected = PATHS | {"gated.bin": NOBODY, "free.bin": EVERYONE, "copy": CAT, "repo.bin": BOB}
+    assert askers.readers(node.address, blobs(*expected)) == expected
+    node.stop()
+
+    assert "was public" not in new.ok("ls").err
+    assert host.readers(new, *expected) == expected
+    (new.root / "index.sqlite").unlink()
+    assert host.readers(new, *expected) == expected, "the reasons are in the records, not only in the index"
+    new.ok("repair", "--downgrade")
+    assert host.readers(old, *expected) == expected
+    assert host.readers(new, *expected) == expected
+
+
+def test_a_public_file_below_a_private_path_is_closed_and_named(host: Host) -> None:
+    write(host.old.directory, "open/moved", "vault/small")
+    host.old.ok("publish", "open")
+    (host.old.directory / "open/moved").rename(host.old.directory / "vault/moved")
+    host.old.ok("publish", "vault", *host.askers.flags("bob"))
+    assert host.readers(host.old, "open/moved") == {"open/moved": EVERYONE}
+    assert "vault/moved was public" in host.new.ok("ls").err
+    assert "was public" not in host.new.ok("ls").err
+    assert host.readers(host.new, "open/moved") == {"open/moved": BOB}
+
+
+def test_the_two_versions_never_use_a_root_together(host: Host) -> None:
+    old, new = host.old, host.new
+    host.publish_paths()
+    node = old.serve(*NODE)
+    for command in (("ls",), ("publish", "open"), ("repo", "list"), (*NODE, "--listen", "127.0.0.1:0")):
+        assert new.run(*command).code == 8, command
+    assert host.askers.readers(node.address, blobs(*PATHS)) == PATHS
+    old.ok("ls")
+    new.ok("node", "stop")
+    node.wait()
+
+    new.ok("ls")
+    for command in (("ls",), ("publish", "vault"), ("repair",), (*NODE, "--listen", "127.0.0.1:0")):
+        refused = old.run(*command)
+        assert (refused.code != 0, "version 2" in refused.err) == (True, True), refused.err
+    node = new.serve(*NODE)
+    assert new.run("repair", "--downgrade").code == 8
+    assert host.askers.readers(node.address, blobs(*PATHS)) == PATHS
+
+
+def test_a_damaged_list_stops_the_migration_until_it_is_restored(host: Host) -> None:
+    host.publish_paths()
+    lists = host.old.root / "repos.sqlite"
+    whole = lists.read_bytes()
+    lists.write_bytes(b"\xff" * len(whole))
+    refused = host.new.run(*NODE, "--listen", "127.0.0.1:0")
+    assert (refused.code != 0, "repos.sqlite" in refused.err) == (True, True), refused.err
+    lists.write_bytes(whole)
+    assert host.readers(host.new, *PATHS) == PATHS
+
+
+def test_a_lost_mark_does_not_repeat_the_migration(host: Host) -> None:
+    """A second migration would find no private blob, and make every file public."""
+    host.publish_paths()
+    host.new.ok("ls")
+    (host.new.root / "format-2").unlink()
+    assert host.readers(host.new, *PATHS) == PATHS
+    for name in ("format-2", "repos.sqlite", "index.sqlite"):
+        (host.new.root / name).unlink()
+    closed = {label: EVERYONE if names == EVERYONE else NOBODY for label, names in PATHS.items()}
+    assert host.readers(host.new, *PATHS) == closed
+
+
+KILLED = """
+    import os, signal, sys
+    from pathlib import Path
+    from megalfs.engine.store import older_access, upgrade
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.index import Index
+    from megalfs.engine.store.repo_db import RepoDb
+    from megalfs.engine.store.root import Root
+    owner, name = sys.argv[2].split(".")
+    whole, calls = getattr(globals()[owner], name), []
+    def killed(*args, **more):
+        calls.append(whole(*args, **more))
+        if len(calls) == int(sys.argv[3]):
+            os.kill(os.getpid(), signal.SIGKILL)
+        return calls[-1]
+    setattr(globals()[owner], name, killed)
+    store = Store(Root.open(Path(sys.argv[1]), create=False))
+    upgrade.downgrade(store.access, store.write_all_sidecars)
+"""
+STEPS = [
+    ("Root.set_version", 1),
+    ("upgrade._shut_out", 1),
+    ("Index.set_reasons", 3),
+    ("older_access._import_unrecorded", 1),
+    ("RepoDb.upgrade", 2),
+    ("upgrade._import_notes", 1),
+    ("Store.write_all_sidecars", 1),
+    ("older_access.export_access", 1),
+]
+
+
+def test_a_kill_after_any_step_changes_no_readers(host: Host, tmp_path: Path) -> None:
+    """The last two steps belong to the downgrade."""
+    host.publish_paths()
+    shutil.copytree(host.old.root, tmp_path / "backup", symlinks=True)
+    for step, count in STEPS:
+        assert end(start(KILLED, host.old.root, step, count)) == -signal.SIGKILL, step
+        assert host.old.run("ls").code != 0, step
+        assert host.readers(host.new, *PATHS) == PATHS, step
+        shutil.rmtree(host.old.root)
+        shutil.copytree(tmp_path / "backup", host.old.root, symlinks=True)
+
+
+SHARED = """
+    import runpy, sys
+    from pathlib import Path
+    machine, local, version = sys.argv[1:4]
+    sys.path.insert(0, version)
+    if Path(version, "megalfs/engine").exists():
+        from megalfs.engine.store.root import Root
+    else:
+        from megalfs.store.root import Root
+    whole = Root.open
+    Root.open = lambda path, create, **_: whole(
+        path, create=create, machine=machine * 32, is_network=True, local_base=Path(local)
+    )
+    sys.argv[1:] = sys.argv[7:]  # after `python -m megalfs`
+    runpy.run_module("megalfs", run_name="__main__")
+"""
+
+
+def test_each_host_of_a_shared_root_migrates_alone(host: Host, release: Path, tmp_path: Path) -> None:
+    def on(machine: str, version: Path) -> Person:
+        made = Person(tmp_path / "ann")
+        made.prefix = [sys.executable, "-c", dedent(SHARED), machine, str(tmp_path / machine), str(version)]
+        made.started = host.old.started
+        return made
+
+    for machine in "ba":
+        host.old = on(machine, release)
+        if machine == "b":
+            host.publish_paths()
+            other = host.old.serve(*NODE)
+    host.old.ok("publish", "vault", *host.askers.flags("cat"))
+    assert host.readers(on("a", REPOSITORY), "vault/large", "single") == {
+        "vault/large": CAT,
+        "single": NOBODY,
+    }
+    assert on("a", release).run("ls").code != 0
+    assert on("b", REPOSITORY).run("ls").code == 8
+    write(host.old.directory, "later")
+    on("b", release).ok("publish", "later")
+    assert host.askers.readers(other.address, blobs(*PATHS, "later")) == PATHS | {"later": EVERYONE}
+    other.stop()
+    assert host.readers(on("b", REPOSITORY), *PATHS) == PATHS
+    on("a", REPOSITORY).ok("repair", "--downgrade")
+    assert host.readers(on("a", release), "vault/large") == {"vault/large": CAT}
