@@ -152,6 +152,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     # Trust and access.
     trusted_keys: frozenset[NodeKey] = frozenset()
     cluster_secret: str = ""
+    follow_cluster: bool = False
     plain_networks: tuple[str, ...] = ()
     allow_keys: frozenset[NodeKey] = frozenset()
     read_token: str = ""
@@ -192,6 +193,11 @@ class Settings(Struct, frozen=True, kw_only=True):
     # On disk.
     link: LinkMode = "auto"
     durable: bool = True
+
+    @property
+    def follows_members(self) -> bool:
+        """Whether the names of the cluster's members are followed."""
+        return self.follow_cluster and bool(self.cluster_secret) and not self.trusted_keys
 
     @property
     def sources(self) -> Sources:
@@ -590,9 +596,14 @@ _SECTIONS: dict[str, dict[str, Key]] = {
         ),
         "cluster_secret": Key(
             """A file with the cluster's secret, the same on each machine. `megalfs auth new-cluster FILE` writes it.
-            Machines with the secret may read each other's private data. Names still need trusted_keys. If the file has
+            Machines with the secret may read each other's private data. For names, see follow_cluster. If the file has
             several lines, the node authenticates with the first and accepts all. "": no cluster.""",
             _secret_file,
+        ),
+        "follow_cluster": _switch(
+            """Follow the names that members of the cluster publish, unless trusted_keys is set. The first key that is
+            followed owns a name: see `megalfs cluster owner`. The node also works as a tracker. `megalfs cluster init`
+            and `join` set this."""
         ),
         "plain_networks": _entries(
             """Networks that only trusted machines can access, such as "10.1.0.0/16". If two machines list each
@@ -662,7 +673,7 @@ _SECTIONS: dict[str, dict[str, Key]] = {
     },
     "subscriptions": {
         "keep": _entries(
-            """Names that `node start` keeps on this machine, in the newest version signed by a key of trusted_keys. A
+            """Names that `node start` keeps on this machine, in the newest version signed by a followed key. A
             new version replaces the previous one at once when it is complete. "hf://org/model" is a model of the
             Hugging Face Hub. `megalfs keep` adds more names. "llama@canary" follows that channel while it is
             published and `llama` otherwise, at the path `llama`.""",

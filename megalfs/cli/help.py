@@ -27,7 +27,6 @@ COMMAND_GROUPS = {
     "move files": ("pull", "seed", "send", "receive", "publish", "unpublish"),
     "run a cluster": (
         "cluster",
-        "join",
         "node",
         "tracker",
         "keep",

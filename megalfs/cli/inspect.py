@@ -269,6 +269,7 @@ def _freed(report: GcReport) -> str:
 
 def _gc(context: Context) -> int:
     from megalfs.engine.store.path_marks import sweep_pulled
+    from megalfs.engine.store.published_paths import sweep_published
     from megalfs.engine.writing.gc import collect
     from megalfs.git.lfs.objects import Objects
     from megalfs.hub.cache.found import left_in
@@ -280,6 +281,7 @@ def _gc(context: Context) -> int:
         Objects.sweep(store.root.path / "lfs", report.remove)
         if not is_dry:
             sweep_pulled(store.root)
+            sweep_published(store.root)
             sweep_lists(store.root.path)
     for place in context.hub_caches().searched:
         for path in left_in(place):

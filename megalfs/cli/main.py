@@ -44,6 +44,7 @@ FAMILIES = {
     "pull": ("pull",),
     "send": ("send", "receive"),
     "serve": ("seed", "tracker", "status", "node"),
+    "cluster": ("cluster",),
     "keep": ("keep", "drop"),
     "versions": ("versions", "rollout"),
     "fleet": ("fleet",),

@@ -195,7 +195,22 @@ def _options(context: Context, settings: Settings) -> PullOptions:
         listen=listen,
         proxies=context.proxies(),
         schemes=_schemes(context, settings),
+        repeated=_repeated(args),
     )
+
+
+def _repeated(args: argparse.Namespace) -> list[str]:
+    """The options that decide which files are written, and where."""
+    values = {
+        "--root": [args.root],
+        "-o": [args.output],
+        "--include": args.include,
+        "--exclude": args.exclude,
+    }
+    flags = {"--force": args.force, "--delete": args.delete, "--no-delete": args.delete is False,
+             "--no-share": args.no_share, "--dry-run": args.dry_run}  # fmt: skip
+    words = [word for flag, given in values.items() for each in given if each for word in (flag, str(each))]
+    return words + [flag for flag, is_given in flags.items() if is_given]
 
 
 def _schemes(context: Context, settings: Settings) -> list[Scheme]:

@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, TextIO
 
+from megalfs.engine.formats.sizes import size_text as size_text
 from megalfs.errors import MegalfsError
 from megalfs.redact import without_secrets
 
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 PREFIX = "megalfs: "
 COLUMNS = 80
 ERASE_BELOW = "\x1b[J"
-_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
 class Ui:
@@ -229,19 +229,6 @@ def list_text(names: Sequence[str], shown_max: int = 5) -> str:
     """`a, b, c and 4 more`."""
     more = f" and {len(names) - shown_max} more" if len(names) > shown_max else ""
     return ", ".join(names[:shown_max]) + more
-
-
-def size_text(size: float) -> str:
-    """`812 B`, `86.7 MiB`: three digits and the unit."""
-    for unit in _UNITS[:-1]:
-        if size < 1000 or (unit != "B" and size < 1024):
-            return _three_digits(size, unit)
-        size /= 1024
-    return _three_digits(size, _UNITS[-1])
-
-
-def _three_digits(size: float, unit: str) -> str:
-    return f"{size:.0f} {unit}" if unit == "B" or size >= 99.95 else f"{size:.1f} {unit}"
 
 
 def rate_text(size: float, seconds: float) -> str:

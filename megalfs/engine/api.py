@@ -102,10 +102,9 @@ async def run_pull(
     uses_lan = is_on_its_own and settings.discover
     pulls = PullSet(node, options, cwd, uses_lan=uses_lan)
     names = Names(
-        node.peers,
-        node.record_questions,
+        node,
         sources,
-        chosen=options.sources.keys,
+        options,
         neighbours=node.neighbours.heard if uses_lan else no_neighbours,
         asked=(lambda *_: None) if uses_lan else _warn_if_overdue,  # a LAN may have many firewalls
     )

@@ -186,7 +186,10 @@ class Fetches:
 
     async def _pull(self, version: Version, pulls: PullSet, contents: dict[Oid, bytes]) -> None:
         name, started = version.name.rpartition("/")[2], self._node.now()
-        link = Link(oid=Oid.parse(version.oid), name=name, kind=version.kind, key=NodeKey.parse(version.key))
+        key = NodeKey.parse(version.key)
+        # A link's key replaces the proof of the SHA-256. To own a name is not enough for that.
+        is_trusted = key in {self._node.key.public, *self._node.settings.trusted_keys}
+        link = Link(oid=Oid.parse(version.oid), name=name, kind=version.kind, key=key if is_trusted else None)
         is_new = False
         try:
             is_new = not await asyncio.to_thread(self._node.store.holds, link.oid)
@@ -195,7 +198,7 @@ class Fetches:
             if version.kind == "blob":
                 await self._admit(version, {link.oid: version.size})
             contents |= await self._hub.store(version.name, link.oid, partial(self._make_room, version))
-            names = Names(self._node.peers, self._node.record_questions, self._node.settings.sources)
+            names = Names(self._node, self._node.settings.sources)
             await pulls.run([str(link)], names)
             for unused in self.running[version.path].taken_over:
                 with contextlib.suppress(OSError):

@@ -15,6 +15,8 @@ from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.pull.name_lookup import Names, WithdrawnError, newest
+from megalfs.engine.pull.name_refusal import ContestedError
+from megalfs.engine.pull.owning import owner_in_force
 from megalfs.errors import MegalfsError, SpaceError, StoreError
 from megalfs.keep.core.keep import HUB_NAMES, Version, without_channel
 from megalfs.keep.watching import Watches
@@ -56,6 +58,7 @@ class Follower:
         self._watches = Watches(node, self._have_changed)
         self._changed_names: dict[str, bool] = {}  # being looked up; True if it has changed again since
         node.names.changes.listeners.append(lambda signed: self._have_changed([signed.record.name]))
+        self._owners: dict[str, NodeKey] = {}  # as of each name's last lookup
         self.newest: dict[str, SignedName] = {}
         self.unknown: dict[str, MegalfsError] = {}  # why a name cannot be followed
 
@@ -71,7 +74,24 @@ class Follower:
         return {each.name for each in waiting if not self._trusts(each.name, NodeKey.parse(each.key))}
 
     def _trusts(self, name: str, key: NodeKey) -> bool:
-        return name.startswith(HUB_NAMES) or key in {self._node.key.public, *self._node.settings.sources.keys}
+        owner = self._owners.get(name)
+        keys = {owner} if owner else {self._node.key.public, *self._node.settings.sources.keys}
+        return name.startswith(HUB_NAMES) or key in keys
+
+    async def _note_owner(self, name: str) -> None:
+        node, owner = self._node, None
+        if not (node.settings.trusted_keys or name.startswith(HUB_NAMES)):
+            owner = await asyncio.to_thread(owner_in_force, node.store, node.settings, name)
+        if owner is None:
+            self._owners.pop(name, None)
+        elif self._owners.get(name) != owner.key:
+            self._owners[name] = owner.key
+            self._watch()
+
+    def _watch(self) -> None:
+        published = [name for name in self._subscribed() if not name.startswith(HUB_NAMES)]
+        keys = self._node.settings.trusted_keys or set(self._owners.values())
+        self._watches.watch_for({*published, *map(without_channel, published)}, keys)
 
     async def run(self, names: Callable[[], Collection[str]]) -> None:
         """Polls until cancelled."""
@@ -109,6 +129,8 @@ class Follower:
             subscribed = names()
             for name in self.newest.keys() - subscribed:
                 del self.newest[name]
+            for name in self._owners.keys() - subscribed:
+                del self._owners[name]
             for name in self.unknown.keys() - subscribed:
                 del self.unknown[name]
             # A large data set or a hanging Hub can hold up one name for minutes. The others are polled meanwhile.
@@ -122,8 +144,7 @@ class Follower:
 
     async def look(self, names: Collection[str], *, asks_buckets: bool) -> None:
         """Asks for the newest record of each name."""
-        published = [name for name in self._subscribed() if not name.startswith(HUB_NAMES)]
-        self._watches.watch_for({*published, *map(without_channel, published)})
+        self._watch()
         await self._look(names, asks_buckets=asks_buckets)
 
     async def _look(self, names: Collection[str], *, asks_buckets: bool) -> None:
@@ -131,8 +152,7 @@ class Follower:
         sources = settings.sources
         uses_lan = settings.discover and not sources
         asked = Names(
-            self._node.peers,
-            self._node.record_questions,
+            self._node,
             # Only configured keys are trusted. Listing a peer in the settings does not make it trusted.
             replace(sources, strangers=frozenset(map(str, sources.peers))),
             neighbours=self._node.neighbours.heard if uses_lan else no_neighbours,
@@ -157,8 +177,10 @@ class Follower:
             except MegalfsError as error:
                 # The machine follows the main name unless a trusted key has published the channel.
                 stored = await asyncio.to_thread(self._node.store.names, name)
-                is_open = any(each.key in names.followed and not each.record.is_withdrawn for each in stored)
-                if is_open or isinstance(error, SpaceError | StoreError):
+                await self._note_owner(name)
+                keys = names.followed or {self._owners.get(name)}
+                is_open = any(each.key in keys and not each.record.is_withdrawn for each in stored)
+                if is_open or isinstance(error, SpaceError | StoreError | ContestedError):
                     raise
         return await newest(main, self._node.store, names, is_polling=True)
 
@@ -166,7 +188,10 @@ class Follower:
         async with self._turns[name.startswith(HUB_NAMES)]:
             self._latest[name] = token = object()
             try:
-                found = await self._newest(name, names)
+                try:
+                    found = await self._newest(name, names)
+                finally:
+                    await self._note_owner(name)
             except MegalfsError as error:
                 if self._latest.get(name) is not token:
                     return  # a later lookup may have stored a newer record, so that this one seems to go back

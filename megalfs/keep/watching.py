@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.node.name_changes import HELD_S, WATCHED_MAX, Changes, WantedChanges, mark_of_name
+from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
 from megalfs.errors import MegalfsError, NotFoundError
 
@@ -37,10 +38,10 @@ class Watches:
         self._numbers: dict[HostPort, int] = {}  # of each source's last answer
         self._older_until: dict[HostPort, float] = {}
 
-    def watch_for(self, names: Collection[str]) -> None:
-        """Sets the names. Requests for other names or other trusted keys are replaced."""
+    def watch_for(self, names: Collection[str], followed: Collection[NodeKey]) -> None:
+        """Sets the names and their keys. Requests for other names or other keys are replaced."""
         marks = b"".join(map(mark_of_name, sorted(names)[:WATCHED_MAX]))
-        keys = [key.raw for key in sorted(self._node.settings.sources.keys)[:NAMES_PER_ANSWER_MAX]]
+        keys = [key.raw for key in sorted(followed)[:NAMES_PER_ANSWER_MAX]]
         if (marks, keys) != (self._wanted.marks, self._wanted.keys):
             self._wanted, running, self._running = WantedChanges(marks, keys), self._running, {}
             for place, task in running.items():

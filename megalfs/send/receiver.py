@@ -210,7 +210,7 @@ async def _pull(
     reporting = Tasks()
     reporting.start(_repeat(report))
     try:
-        await _run(pulls, link, Names(node.peers, node.record_questions, sources), stopped)
+        await _run(pulls, link, Names(node, sources), stopped)
         summary = pulls.summary(node.now() - started)
         if deliver is not None:
             await deliver(summary)

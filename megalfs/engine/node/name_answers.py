@@ -15,7 +15,10 @@ from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.name_owners import NameOwners
+from megalfs.engine.store.naming import is_published
 from megalfs.engine.store.path_marks import pulled_at
+from megalfs.engine.store.published_paths import total_size
 from megalfs.engine.swarm.announcer import Announcer
 from megalfs.engine.swarm.calls import Asker, Calls
 from megalfs.engine.swarm.questions import (
@@ -72,7 +75,7 @@ class NameAnswers:
         keys: Set[NodeKey] = frozenset(),
         is_any: bool = False,
     ) -> list[SignedName]:
-        """Returns this node's own record of a name, and the records of trusted keys. Blocks.
+        """Returns this node's own record of a name, and the records of followed keys. Blocks.
 
         Args:
             asker: gets only records of blobs that it may read.
@@ -80,6 +83,9 @@ class NameAnswers:
             is_any: also return some announced records of any other key.
         """
         own = {self._own_key, *self._settings.trusted_keys}
+        # Whoever names this machine as the source of its own name must get only that record.
+        if self._settings.follows_members and not is_published(self._store, name):
+            own |= {owner.key} if (owner := NameOwners(self._store.root).of(name)) else set()
         local = [signed for key in sorted(own) if (signed := self._store.name(key, name)) is not None]
         if not self._cluster.has(asker):
             local = self._announcer.shareable(local)
@@ -110,7 +116,8 @@ class NameAnswers:
         if asker != self._own_key and not self._cluster.has(asker):
             paths = [path for path in paths if pulled_at(self._store.root, path) != blob.oid]
         name = paths[0].name if paths else str(blob.oid)
-        return Meant(str(blob.oid), name, "tree" if blob.directories else "blob")
+        kind = "tree" if blob.directories else "blob"
+        return Meant(str(blob.oid), name, kind, total_size(self._store, blob.oid, kind))
 
     async def _names(self, asker: Asker, wanted: WantedName) -> Records:
         keys = {NodeKey(key) for key in wanted.keys}

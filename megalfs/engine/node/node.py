@@ -42,6 +42,7 @@ from megalfs.engine.net.web.http import HttpClient
 from megalfs.engine.node.access import NodeAccess
 from megalfs.engine.node.answers import Answers
 from megalfs.engine.node.http.guard import Guard, read_token_file
+from megalfs.engine.node.member_answers import MemberAnswers
 from megalfs.engine.node.name_answers import NameAnswers
 from megalfs.engine.node.ports import HttpServer, Ports
 from megalfs.engine.node.reached import Reached
@@ -102,6 +103,7 @@ class PeerNode:
         self.settings = settings
         self.key = key
         self.is_tracker = is_tracker
+        tracks = is_tracker or settings.follow_cluster  # any member may be named as the tracker
         self.proxies: Mapping[str, str] = proxies or {}
         reach.name(settings.sources.places)
         self.cluster = _cluster_of(key.public, settings)
@@ -124,7 +126,7 @@ class PeerNode:
         self.guard = self._make_guard()
         labels = Labels(settings.host, settings.rack, settings.zone)
         rng = rng or Random(secrets.randbits(64))  # noqa: S311 - schedules, not secrets
-        self.peers = self._make_peers(_peers_options(settings, labels, is_tracker=is_tracker))
+        self.peers = self._make_peers(_peers_options(settings, labels, is_tracker=tracks))
         self.watch = Watch(store, returned=lambda _: self.announcer.wake(), owner=lambda: self.foreign_owner)
         self.swarms = self._make_swarms(labels, rng)
         self.calls = self.peers.calls
@@ -136,14 +138,11 @@ class PeerNode:
             settings,
             self.swarms,
             self.peers,
-            is_tracker=is_tracker,
+            is_tracker=tracks,
             readable=self.access.knowable,
             last_answers=self.last_answers,
         )
-        self.names = NameAnswers(
-            store, settings, self.announcer, own_key=key.public, cluster=self.cluster, access=self.access
-        )
-        self.names.serve(self.calls)
+        self.names, self.members = self._serve_names()
         self.neighbours = Neighbours(self.peers.instance.hex())
         self.relay = self._make_relay()
         self.ports = Ports(settings, key, store.root.host, peers=self.peers, relay=self.relay)
@@ -205,6 +204,14 @@ class PeerNode:
             readable=self.access.readable,
             readers_of=self.access.readers_of,
         )
+
+    def _serve_names(self) -> tuple[NameAnswers, MemberAnswers]:
+        shared = self.store, self.settings, self.announcer
+        names = NameAnswers(*shared, own_key=self.key.public, cluster=self.cluster, access=self.access)
+        members = MemberAnswers(*shared, names, cluster=self.cluster, access=self.access)
+        names.serve(self.calls)
+        members.serve(self.calls)
+        return names, members
 
     def _refers(self) -> bool:
         """Whether this node names its leechers to each other. With a tracker, they are known there anyway."""

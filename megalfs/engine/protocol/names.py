@@ -24,6 +24,7 @@ NAME_BYTES_MAX = 255
 _KIND = "name"
 _FIELDS = frozenset({"expires", "kind", "manifest", "name", "oid", "seq", "size"})
 _LOOKS_LIKE_AN_OID = re.compile(r"[0-9a-fA-F]{64}\Z")
+_CHANNEL = re.compile(r"(?<=[^/])@[^/]+\Z")
 
 
 def parse_name(text: str) -> str:
@@ -42,6 +43,11 @@ def parse_name(text: str) -> str:
     if fault is not None:
         raise UsageError(f"the name '{escape_for_terminal(text[:80])}' is refused: {fault}")
     return text
+
+
+def main_name(name: str) -> str:
+    """The name that a channel belongs to: `llama` for `llama@canary`, and for `llama`."""
+    return _CHANNEL.sub("", name)
 
 
 class NameRecord(Struct, frozen=True, kw_only=True):

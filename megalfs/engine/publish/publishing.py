@@ -29,6 +29,7 @@ from megalfs.engine.publish.ingest import Published, publish
 from megalfs.engine.publish.moves import follow_move
 from megalfs.engine.publish.scan import EXCLUDED, Scan, scan
 from megalfs.engine.store.path_marks import clear_unpublished, note_found, spellings, unpublished_paths
+from megalfs.engine.store.published_paths import mark_published
 from megalfs.engine.store.root import is_root
 from megalfs.engine.store.snapshots import directory_of, is_staged
 from megalfs.errors import NotFoundError, PolicyError, UsageError
@@ -332,9 +333,10 @@ def _hidden_notes(directory: Path, names: Sequence[str]) -> Iterator[str]:
 
 
 def link_of(store: Store, entry: PublishedPath, *, name: str | None, peers: tuple[HostPort, ...]) -> Link:
-    """The link of an entry; a name is signed and stored first."""
+    """The link of an entry; a name is signed and stored first. Members now find it by its file name."""
     from megalfs.engine.protocol.pathrules import name_fault
 
+    mark_published(store.root, entry.path, entry.oid, entry.kind)
     key = _sign_name(store, entry, name) if name is not None else None
     if name is not None and exists(directory_of(store.root, name)):
         from megalfs.engine.publish.live import prune

@@ -1,7 +1,7 @@
 """Resolves published names. Their signed records come from peers and from the root's own store.
 
-A record is accepted if its key is in the link, in `--key` or in the configuration. Any key is accepted if the record
-comes from a peer that the user named. This module fetches nothing large.
+A record is accepted if its key is in `--key` or in `trusted_keys`; without these, if its key owns the name here
+(`owning.py`). Any key is accepted if the record comes from a peer that the user named.
 """
 
 from __future__ import annotations
@@ -11,40 +11,50 @@ import logging
 import re
 import shlex
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
-from msgspec import Struct
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from megalfs.engine.disk.files import map_os_errors
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.lan import no_neighbours
 from megalfs.engine.net.web.s3 import Bucket
-from megalfs.engine.node.record_questions import RecordQuestions
 from megalfs.engine.protocol.link import HF_SCHEME, S3_SCHEME
 from megalfs.engine.protocol.names import SignedName, parse_name
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault
 from megalfs.engine.protocol.sources import Sources, place_of
 from megalfs.engine.pull.blob.offers import not_listed
+from megalfs.engine.pull.file_names import at_members, check_directory, only_one
+from megalfs.engine.pull.members import Members
+from megalfs.engine.pull.name_refusal import Unaccepted, UnacceptedError, refusal_for_pull, unaccepted
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.pull.owning import elect, owner_in_force, remember
 from megalfs.engine.pull.targets import Wanted, file_there, files_below, find_short, read_target
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.holdings import hash_again
+from megalfs.engine.store.name_owners import NameOwner
 from megalfs.engine.store.pulled import PulledLog
 from megalfs.engine.store.root import Root
 from megalfs.engine.swarm.asking import BUCKET_S, ask_all, lookups_of
-from megalfs.engine.swarm.peers import OverdueError, Peers
+from megalfs.engine.swarm.calls import OwnNodeError
+from megalfs.engine.swarm.peers import OverdueError
 from megalfs.engine.swarm.questions import Meant, WantedMeaning
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, PolicyError, TemporaryError
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
 _SHORT = re.compile(r"[0-9a-fA-F]{12,63}\Z")
 _MODEL = re.compile(r"[\w.-]+/[\w.-]+\Z")
-SHOWN_MAX = 4  # publishers in one line
 
 
 class WithdrawnError(PolicyError):
@@ -55,26 +65,43 @@ class Names(Struct, frozen=True):
     """The sources to ask for a name, and the keys to trust.
 
     Attributes:
-        questions: sends the node's requests for records.
+        node: sends the requests.
         sources: their keys are trusted wherever a record comes from.
-        chosen: keys that the user chose for this command. If there are any, no other key is followed.
+        options: of the command that asks.
         neighbours: yields LAN nodes as they are discovered. Records from an unnamed node need an accepted key.
         doubts: called for ignored records, which have an untrusted key or are older than the local record.
         asked: called for each node or bucket that was asked, with the error if it did not answer.
+        owner: of the one name that is being looked up.
     """
 
-    peers: Peers
-    questions: RecordQuestions
+    node: PeerNode
     sources: Sources
-    chosen: frozenset[NodeKey] = frozenset()
+    options: PullOptions = field(default_factory=PullOptions)
     neighbours: Callable[[], AsyncIterator[Sequence[HostPort]]] = no_neighbours
     doubts: Callable[[str], None] = log.info
     asked: Callable[[HostPort | str, MegalfsError | None], None] = lambda *_: None
+    owner: NameOwner | None = None
+
+    @property
+    def chosen(self) -> frozenset[NodeKey]:
+        """The keys that the user chose for this command. If there are any, no other key is followed."""
+        return self.options.sources.keys
+
+    @property
+    def named(self) -> frozenset[HostPort]:
+        """The peers that the user named for this command. Their keys count before a name's owner."""
+        given = self.options.sources
+        return frozenset(each for each in given.peers if str(each) not in given.strangers)
 
     @property
     def followed(self) -> frozenset[NodeKey]:
         """The keys whose records count wherever they come from."""
-        return self.chosen or self.sources.keys
+        return self.chosen or self.sources.keys or frozenset([self.owner.key] if self.owner else [])
+
+    @property
+    def members(self) -> Members:
+        """The cluster's members among the sources."""
+        return Members(self.node, self.sources, self.neighbours)
 
 
 async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[Wanted, ...]:
@@ -101,13 +128,49 @@ async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[
         short = await asyncio.to_thread(find_short, store, text) or await _short_elsewhere(text, names)
         if short is not None:
             return (short,)
+    return await _from_any_name(text, target.path, cwd, store, names, is_known=is_known)
+
+
+async def _from_any_name(
+    text: str, path: Path, cwd: Path, store: Store, names: Names, *, is_known: bool
+) -> tuple[Wanted, ...]:
+    """Tries a signed name, then the path of an earlier pull, then a member's file name."""
     try:
         return (await _from_name(text, store, names),)
     except NotFoundError:
-        here = None if is_known else await asyncio.to_thread(_pulled_to, target.path, store)
-        if here is None:
+        here = None if is_known else await asyncio.to_thread(_pulled_to, path, store)
+        if here is not None:
+            return here
+        if (found := await _from_file_name(text, cwd, store, names)) is None:
             raise
-        return here
+    except UnacceptedError as error:
+        signers, found = {each.signed.key for each in error.offers}, None
+        with suppress(NotFoundError):  # a stranger's signature must not hide a member's file
+            found = await _from_file_name(text, cwd, store, names, signers=signers)
+        if found is None:
+            options = names.options.repeated
+            raise await refusal_for_pull(text, error, names.node, names.sources, options) from error
+    return (found,)
+
+
+async def _from_file_name(
+    name: str, cwd: Path, store: Store, names: Names, *, signers: Set[NodeKey] = frozenset()
+) -> Wanted | None:
+    """What a member has published under this file name. None if any of the name's `signers` is a member."""
+    cluster = names.node.cluster
+    if cluster.is_alone or names.followed or "/" in name:
+        return None
+    if await asyncio.to_thread(owner_in_force, store, names.node.settings, name):
+        return None
+    if signers and await names.members.records(name):
+        return None
+    begun, files = await at_members(name, names.members, store.root, cwd=cwd, dest=names.options.dest)
+    if not files:
+        return begun
+    wanted = only_one(name, files, names.named)
+    if names.options.dest is not None and not names.options.is_dest_directory:
+        await asyncio.to_thread(check_directory, name, wanted, store.root, cwd / names.options.dest)
+    return wanted
 
 
 def _former_pointer(path: Path, store: Store) -> tuple[Wanted, ...]:
@@ -139,7 +202,7 @@ async def _short_elsewhere(text: str, names: Names) -> Wanted | None:
         if str(peer) in names.sources.strangers:
             continue
         with suppress(MegalfsError):
-            meant = await names.peers.calls.ask(peer, "meaning", WantedMeaning(text.lower()), Meant)
+            meant = await names.node.calls.ask(peer, "meaning", WantedMeaning(text.lower()), Meant)
             oid = Oid.parse(meant.oid)
             if str(oid).startswith(text.lower()) and name_fault(meant.name) is None:
                 return Wanted(oid=oid, name=meant.name, kind="tree" if meant.kind == "tree" else "blob")
@@ -148,14 +211,20 @@ async def _short_elsewhere(text: str, names: Names) -> Wanted | None:
 
 async def _from_name(text: str, store: Store, names: Names) -> Wanted:
     signed = await newest(parse_name(text), store, names)
-    name, record = signed.record.name, signed.record
+    name, record, settings = signed.record.name, signed.record, names.node.settings
+    owner = await asyncio.to_thread(owner_in_force, store, settings, name) if not names.followed else None
+    is_accepted = bool(names.chosen or names.named)
+    if is_accepted and not names.options.is_dry:
+        await asyncio.to_thread(remember, store, settings, signed)
+    # Only a key that the user has named may replace the proof of the SHA-256.
+    is_trusted = signed.key in names.followed or not (owner or settings.follows_members)
     return Wanted(
         oid=record.oid,
         name=name.rpartition("/")[2],
         size=record.size,
         manifest=record.manifest,
         kind=record.kind,
-        sources=Sources(keys=frozenset({signed.key})),
+        sources=Sources(keys=frozenset([signed.key] * is_trusted)),
         note=f"{escape_for_terminal(name)} is {record.oid}, signed by {signed.key} (seq {record.seq})",
     )
 
@@ -174,7 +243,20 @@ async def newest(
         NotFoundError, TemporaryError: no source knows the name, or no source answered.
         PolicyError: no accepted key signed it, several did and disagree, or it has expired.
     """
-    signed = _choose(name, await _heard(name, store, names, is_polling=is_polling, has_fallback=has_fallback))
+    settings, hear = names.node.settings, partial(_heard, is_polling=is_polling, has_fallback=has_fallback)
+    owner = None if names.followed else await asyncio.to_thread(owner_in_force, store, settings, name)
+    may_elect = settings.follows_members and not (owner or names.followed)
+    elected = partial(elect, name, store, names.members, is_kept=not names.options.is_dry)
+    if may_elect and not names.named:
+        owner = await elected()
+    try:
+        found = await hear(name, store, replace(names, owner=owner))
+    except UnacceptedError:
+        # A member may have published the name since the election.
+        if owner or not may_elect or not (owner := await elected()):
+            raise
+        found = await hear(name, store, replace(names, owner=owner))
+    signed = _choose(name, found)
     await asyncio.to_thread(_follow, signed, store)
     return signed
 
@@ -207,17 +289,19 @@ async def _heard(
     name: str, store: Store, names: Names, *, is_polling: bool, has_fallback: bool
 ) -> list[SignedName]:
     """The acceptable records from the store and from other sources. Raises like `newest` if there are none."""
-    own = store.root.identity.public_key()
-    found = [
-        record
-        for record in await asyncio.to_thread(store.names, name)
-        if record.key in names.followed or record.key == own
-    ]
+    own, owner = store.root.identity.public_key(), names.owner
+    keys = names.followed if owner else {own, *names.followed}
+    # A pull of a remembered name must notice that only another key offers it now. So a source must have the record.
+    if owner and not is_polling and (names.named or not owner.is_member):
+        keys = frozenset()
+    found = [record for record in await asyncio.to_thread(store.names, name) if record.key in keys]
     known_here = {signed.key: signed.record.seq for signed in found}
     asked = _Asked(name, names, store.root, found, is_any_enough=has_fallback or (is_polling and bool(found)))
     # A peer that the user named may be the publisher, and the only one with the newest record.
     found += (of_peers := await asked.ask(names.sources.peers, "peer", awaits_all=not is_polling))
-    if is_polling or not found:
+    if owner and any(each.key != owner.key for each in of_peers):
+        return of_peers  # the user has named another key's machine
+    if is_polling or owner or not found:
         found += await asked.ask_neighbours(asks_all=is_polling)
     found += await asked.ask(map(place_of, names.sources.trackers), "tracker", is_optional=bool(of_peers))
     buckets = [each for each in names.sources.origins if each.startswith(S3_SCHEME)]
@@ -225,9 +309,9 @@ async def _heard(
     if not found:
         raise asked.failure()
     shown = escape_for_terminal(name)
-    for key, place in asked.unaccepted.items():
+    for key, offer in asked.unaccepted.items():
         if key != own:
-            names.doubts(f"{place} has '{shown}' signed by {key}, which is not trusted here")
+            names.doubts(f"{offer.place} has '{shown}' signed by {key}, which is not trusted here")
     if any(each.record.seq < known_here.get(each.key, 0) for each in found):
         names.doubts(f"a source offers an older '{shown}' than is known here")
     return found
@@ -251,7 +335,7 @@ class _Asked:
         self._answered: set[HostPort | str] = set()
         self._errors: dict[HostPort | str, MegalfsError] = {}
         # Untrusted keys that also signed the name, each with the source of its record.
-        self.unaccepted: dict[NodeKey, HostPort | str] = {}
+        self.unaccepted: dict[NodeKey, Unaccepted] = {}
 
     async def ask(
         self,
@@ -270,22 +354,35 @@ class _Asked:
         keys = names.followed if is_tracker else frozenset[NodeKey]()
 
         async def ask(place: HostPort) -> list[SignedName]:
-            records = await names.questions.ask(
-                place, self._name, keys=keys, is_any=is_tracker, known=self._known
-            )
+            records = await self._records_at(place, keys, is_tracker=is_tracker)
             is_believed = role == "peer" and str(place) not in names.sources.strangers
+            is_believed &= names.owner is None or place in names.named
             return self._accepted(place, records, is_believed=is_believed)
 
         def is_enough(records: list[SignedName]) -> bool:
             return not awaits_all and (self._is_any_enough or bool(records))
 
-        answers = await ask_all(names.peers, places, ask, is_enough=is_enough, is_optional=is_optional)
+        answers = await ask_all(names.node.peers, places, ask, is_enough=is_enough, is_optional=is_optional)
         for place, answer in answers.items():
             if isinstance(answer, MegalfsError):
                 self._failed(place, answer)
             else:
                 found += answer
         return found
+
+    async def _records_at(
+        self, place: HostPort, keys: frozenset[NodeKey], *, is_tracker: bool
+    ) -> list[bytes]:
+        node = self._names.node
+        try:
+            return await node.record_questions.ask(
+                place, self._name, keys=keys, is_any=is_tracker, known=self._known
+            )
+        except OwnNodeError:
+            if not (is_tracker and node.settings.follow_cluster):
+                raise
+        here = partial(node.names.names_of, self._name, asker=node.key.public, keys=keys, is_any=True)
+        return [each.encode() for each in await asyncio.to_thread(here)]
 
     async def ask_neighbours(self, *, asks_all: bool) -> list[SignedName]:
         """The acceptable records on the LAN. The first node to be discovered may be behind a firewall."""
@@ -350,18 +447,16 @@ class _Asked:
         if trusted or (is_believed and not self._names.chosen):
             return trusted or signed
         for each in signed:
-            self.unaccepted.setdefault(each.key, place)
+            if not each.record.is_withdrawn:
+                self.unaccepted.setdefault(each.key, Unaccepted(each, place))
         return []
 
     def failure(self) -> MegalfsError:
         """Why there is no record to follow."""
         shown = escape_for_terminal(self._name)
         if self.unaccepted:
-            found = [f"{key} at {place}" for key, place in self.unaccepted.items()]
-            return PolicyError(
-                f"'{shown}' is published, but under no key that you accepted: {', '.join(found[:SHOWN_MAX])}",
-                hint=f"if you trust that key: --key {next(iter(self.unaccepted))}, or trusted_keys in the settings",
-            )
+            offers, names = list(self.unaccepted.values()), self._names
+            return unaccepted(self._name, offers, names.owner, has_trusted=bool(names.sources.keys))
         if not (self._answered or self._errors):
             return NotFoundError(
                 f"no file, link, oid or known name: '{shown}'",
@@ -373,7 +468,7 @@ class _Asked:
             return (refusing or [not_listed(self._root, "every node that was asked for the name")])[0]
         if not self._answered and all(error.is_retryable for error in errors):
             return TemporaryError(f"no source could be asked for the name '{shown}': {errors[-1]}")
-        given = f"on the machine that has the file, run megalfs publish PATH --name {shlex.quote(shown)}"
+        given = f"on the machine that has the file, type: megalfs seed PATH --name {shlex.quote(shown)}"
         return NotFoundError(
             f"none of the sources asked knows the name '{shown}'", hint=_hint(self._name, given)
         )

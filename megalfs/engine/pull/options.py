@@ -43,6 +43,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
         admit: called with a tree's blobs and their sizes before any is fetched. May raise SpaceError.
         is_secret: all blobs belong to a gated or private model.
         reasons: why the files are served, unless a TARGET says otherwise. The lists of senders narrow them.
+        repeated: the user's flags that a hint repeats in its command.
         contents: the proven bytes of small blobs that the caller has read already.
     """
 
@@ -65,6 +66,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
     schemes: Sequence[Scheme] = ()
     is_secret: bool = False
     reasons: Reasons = PUBLIC
+    repeated: Sequence[str] = ()
     contents: Mapping[Oid, bytes] = field(default_factory=dict)
 
 

@@ -25,7 +25,7 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.tasks import Tasks, wait_at_most
 from megalfs.engine.net.threads import for_asker
-from megalfs.engine.protocol.names import SignedName
+from megalfs.engine.protocol.names import SignedName, main_name
 from megalfs.engine.protocol.places import host_named_by
 from megalfs.engine.protocol.sources import place_of
 from megalfs.engine.protocol.tracker import (
@@ -41,6 +41,8 @@ from megalfs.engine.protocol.tracker import (
     TrackerTable,
 )
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.name_owners import NameOwners
+from megalfs.engine.store.published_paths import marks_version
 from megalfs.engine.store.state import FileState
 from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import Asker, Digest32, Found, OwnNodeError, Question
@@ -144,6 +146,7 @@ class Announcer:
         self._table_troubles = Troubles(self._loop.time)  # used by threads, under the lock
         self.last_answers = last_answers
         self.also: set[Oid] = set()  # ids of services, announced like blobs
+        self.for_members: Callable[[], set[Oid]] = set  # ids that are announced like private blobs; blocks
         self.found: set[Oid] = set()  # files of models found on disk, hashed or not
         peers.calls.serve("announce", TrackerAnnouncement, self._announced)
         peers.calls.serve("peers", _PeersQuery, self._listed)
@@ -168,7 +171,7 @@ class Announcer:
             await self._updates.close()
 
     async def _notice_changes(self) -> None:
-        version = await asyncio.to_thread(self._store.version)
+        version = await asyncio.to_thread(lambda: (self._store.version(), marks_version(self._store.root)))
         if version != self._version or self._wake.is_set():
             self._version = version
             self._wake.clear()
@@ -302,7 +305,15 @@ class Announcer:
         held = {oid for oid, state in states if state in {FileState.WHOLE, FileState.SUSPECT}}
         # Include followed names, so that a name stays known while any machine with its blob is up.
         keys = self._settings.trusted_keys | {self._peers.key.public}
-        names = self.shareable([signed for signed in self._store.names() if signed.key in keys])
+        owners = NameOwners(self._store.root).all() if self._settings.follows_members else []
+        owned = {(each.name, each.key) for each in owners}
+        names = self.shareable(
+            [
+                each
+                for each in self._store.names()
+                if each.key in keys or (main_name(each.record.name), each.key) in owned
+            ]
+        )
         names.sort(key=lambda each: (each.key != self._peers.key.public, -each.record.seq))
         # Start with the blobs that peers request first. The files of directories follow.
         blobs = dict.fromkeys(self.also, True)
@@ -316,6 +327,9 @@ class Announcer:
             blobs.setdefault(oid, True)
         private = {*blobs, *(each.record.oid for each in names)}
         private.difference_update(self._readable(None, private))
+        ids = self.for_members()
+        blobs = dict.fromkeys(ids, True) | blobs
+        private |= ids
         advertise = self._settings.advertise
 
         def make(*, is_private: bool) -> list[TrackerAnnouncement]:

@@ -109,10 +109,9 @@ def test_a_node_is_asked_as_one_whatever_names_it(lan: Lan) -> None:
         bob.ok(f"rm -rf got .megalfs; megalfs pull {oid} -o got --no-discover {flags}")
         assert (bob.home / "got").read_bytes() == CONTENT, flags
     bob.ok(f"rm -rf got .megalfs; megalfs pull {url}/v1/file/{oid} -o got --no-discover")
-    refused = bob.run("megalfs pull https://huggingface.co/org/model")
+    refused = bob.run(f"megalfs pull {url}/model.bin")
     assert (refused.code, "is a URL" in refused.err) == (2, True)
     refused = bob.run("megalfs pull weights")
     assert refused.code == 10
-    hint = refused.err.split("if you trust that key: ")[1].partition(",")[0]
-    bob.ok(f"megalfs pull weights {hint}")
+    bob.ok(refused.err.split("if you trust that machine and key: ")[1])
     assert (bob.home / "weights").read_bytes() == CONTENT

@@ -107,7 +107,7 @@ def test_a_private_directory_adds_no_readers_to_a_file_from_elsewhere(play, tmp_
         eve.store.forget(oid)
         sources = Sources(peers=(place(eve), place(ann)))
         pulls = PullSet(bob, PullOptions(dest=tmp_path / "copy", sources=sources), tmp_path, uses_lan=False)
-        names = Names(bob.peers, bob.record_questions, sources, chosen=frozenset(), neighbours=no_neighbours)
+        names = Names(bob, sources, neighbours=no_neighbours)
         await pulls.run([str(link)], names)
         assert bob.store.holds(oid)
         assert [bob.access.readable(key, [oid, own]) for key in (eve.key.public, FRIEND)] == [
@@ -159,7 +159,7 @@ def test_the_next_pull_keeps_the_list_that_came_with_the_bytes(play, tmp_path, m
             pulls = PullSet(
                 bob, PullOptions(dest=tmp_path / "copy", sources=sources), tmp_path, uses_lan=False
             )
-            await pulls.run([str(link)], Names(bob.peers, bob.record_questions, sources))
+            await pulls.run([str(link)], Names(bob, sources))
 
         with monkeypatch.context() as patch:
             failing = (Placement, "_give_name") if left == "partial" else (bob.store, "adopt")

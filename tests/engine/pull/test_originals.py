@@ -78,7 +78,7 @@ class Machine:
         async def run():
             pulls = PullSet(self.node, options, self.home, uses_lan=False)
             pulls._has_waited_in_vain = True  # a small file fails once all peers have answered
-            await pulls.run(targets, Names(self.node.peers, self.node.record_questions, peers))
+            await pulls.run(targets, Names(self.node, peers))
             return pulls.summary(0)
 
         return self.site.run(run())

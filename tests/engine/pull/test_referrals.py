@@ -57,9 +57,7 @@ class Scene:
         sources = sources or Sources(peers=(place(self.seeder),))
         dest = self.directory / f"copy-{node.port}"
         pulls = PullSet(node, PullOptions(dest=dest, sources=sources), self.directory, uses_lan=False)
-        names = Names(
-            node.peers, node.record_questions, sources, chosen=frozenset(), neighbours=no_neighbours
-        )
+        names = Names(node, sources, neighbours=no_neighbours)
         await asyncio.wait_for(pulls.run([str(self.link)], names), 60)
         assert {path.name: path.read_bytes() for path in dest.iterdir()} == self.contents
         return pulls.tally()

@@ -296,9 +296,7 @@ async def look_up(home, store, sources=None, batches=()):
 
     async with running(home / "ann") as ann, asyncio.timeout(60):
         sources = (sources or Sources()) | Sources(keys=frozenset({store.key.public}))
-        return await newest(
-            "model", ann.store, Names(ann.peers, ann.record_questions, sources, neighbours=neighbours)
-        )
+        return await newest("model", ann.store, Names(ann, sources, neighbours=neighbours))
 
 
 @pytest.mark.parametrize("is_slow", [False, True])

@@ -60,6 +60,11 @@ class Cluster:
         """Whether an authenticated key is ours."""
         return key in self._ours
 
+    @property
+    def members(self) -> frozenset[NodeKey]:
+        """The keys that have proven their membership so far."""
+        return frozenset(self._ours)
+
     def relies_on(self, key: NodeKey) -> bool:
         """Whether a peer may read an origin on our behalf. A node without a cluster trusts every peer to do so."""
         return self.is_alone or key in self._ours or key in self.trusted

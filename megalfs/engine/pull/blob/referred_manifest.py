@@ -32,7 +32,8 @@ PAUSE_S = 0.01
 
 async def referred_manifest(node: PeerNode, request: PullRequest, candidate: Candidate) -> Manifest | None:
     """Returns None if the manifest should come from a peer that offers it."""
-    is_followed = node.services and request.sources.keys and not request.located.origins
+    has_publisher = request.sources.keys or node.settings.follows_members
+    is_followed = node.services and has_publisher and not request.located.origins
     if not (is_followed and candidate.peers and candidate.size > SHORT_BYTES_MAX):
         return None
     seeder, wanted = candidate.peers[0], WantedReferrals([request.oid.raw], request.is_shared)

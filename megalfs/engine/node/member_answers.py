@@ -1,0 +1,132 @@
+"""Answers the two questions that only cluster members may ask: which members have signed a name, and which files are
+published under a file name.
+
+A tracker knows that a key is a member's once that key has connected. A publisher may be offline when its tracker
+restarts, so each follower also announces an id that vouches for the name's owner. Such ids, and those of file names,
+travel like private blobs: only a tracker of the cluster gets them, and it shows them only to members.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Set
+from typing import TYPE_CHECKING, Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.socks import host_name
+from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.names import SignedName, main_name
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
+from megalfs.engine.store.name_owners import NameOwners
+from megalfs.engine.store.published_paths import published_as, published_ids
+from megalfs.engine.swarm.calls import Asker, Calls, Digest32
+from megalfs.engine.swarm.questions import Records
+from megalfs.errors import NotAuthorisedError
+
+if TYPE_CHECKING:
+    from megalfs.config import Settings
+    from megalfs.engine.net.peer.cluster import Cluster
+    from megalfs.engine.node.access import NodeAccess
+    from megalfs.engine.node.name_answers import NameAnswers
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.swarm.announcer import Announcer
+
+FILES_PER_ANSWER_MAX = 64
+ASKED_MAX = 16  # names at a time; a node allows 64 open calls per peer
+
+
+class WantedOfMembers(Struct):
+    """`member-names`: the members' records of a name and of its main name. `published`: the files of a file name."""
+
+    name: Annotated[str, Meta(max_length=255)]
+
+
+class MemberFile(Struct):
+    """A published file or directory. `size` is the total of its files."""
+
+    oid: Digest32
+    kind: Literal["blob", "tree"]
+    size: Annotated[int, Meta(ge=0)]
+
+
+class MemberFiles(Struct):
+    """What one machine has published under a file name."""
+
+    machine: Annotated[str, Meta(max_length=255)]
+    files: Annotated[list[MemberFile], Meta(max_length=FILES_PER_ANSWER_MAX)]
+
+
+def _voucher(name: str, key: NodeKey) -> Oid:
+    return Oid(hashlib.sha256(b"megalfs member's name\0" + key.raw + main_name(name).encode()).digest())
+
+
+class MemberAnswers:
+    """What one node tells the other members."""
+
+    def __init__(
+        self,
+        store: Store,
+        settings: Settings,
+        announcer: Announcer,
+        names: NameAnswers,
+        *,
+        cluster: Cluster,
+        access: NodeAccess,
+    ) -> None:
+        self._store = store
+        self._settings = settings
+        self._announcer = announcer
+        self._names = names
+        self._cluster = cluster
+        self._access = access
+        self._owners = NameOwners(store.root)
+        self.turns = asyncio.Semaphore(ASKED_MAX)  # for this node's own questions
+        if not cluster.is_alone:
+            announcer.for_members = self._ids
+
+    def serve(self, calls: Calls) -> None:
+        """Registers the handlers for the requests of other nodes."""
+        calls.serve("member-names", WantedOfMembers, self.signed)
+        calls.serve("published", WantedOfMembers, self.published)
+
+    def _ids(self) -> set[Oid]:
+        """The ids to announce to the cluster's trackers. Blocks."""
+        owners = self._owners.all() if self._settings.follows_members else []
+        vouchers = {_voucher(each.name, each.key) for each in owners if each.is_member}
+        return vouchers | published_ids(self._store.root)
+
+    def _check(self, asker: Asker) -> None:
+        if not self._cluster.has(asker.key):
+            raise NotAuthorisedError("only machines with the same cluster_secret may ask this")
+
+    async def signed(self, asker: Asker, wanted: WantedOfMembers) -> Records:
+        """The records that members have signed."""
+        self._check(asker)
+        found = await for_asker(self._signed, asker.key, wanted.name, self._cluster.members)
+        return Records([each.encode() for each in found[:NAMES_PER_ANSWER_MAX]])
+
+    def _signed(self, asker: NodeKey, name: str, members: Set[NodeKey]) -> list[SignedName]:
+        owner = self._owners.of(name) if self._settings.follows_members else None
+        known = members | ({owner.key} if owner is not None and owner.is_member else set())
+        return [
+            signed
+            for each in dict.fromkeys([main_name(name), name])
+            for signed in self._names.names_of(each, asker=asker, keys=known, is_any=True)
+            if signed.key in known or self._announcer.peers_of(_voucher(name, signed.key), asker)
+        ]
+
+    async def published(self, asker: Asker, wanted: WantedOfMembers) -> MemberFiles:
+        """The files that are published here under a file name."""
+        self._check(asker)
+        return await for_asker(self._published, asker.key, wanted.name)
+
+    def _published(self, asker: NodeKey, name: str) -> MemberFiles:
+        found = [
+            each for each in published_as(self._store, name) if self._access.may_describe(asker, each.oid)
+        ]
+        files = [MemberFile(each.oid.raw, each.kind, each.size) for each in found]
+        return MemberFiles(host_name()[:255], files[:FILES_PER_ANSWER_MAX])

@@ -1,0 +1,104 @@
+"""Resolves a bare file name, such as `model.safetensors`, at the members of a cluster.
+
+No signature says what such a name means. So it is the last thing that a TARGET can be, it never replaces a file, and
+the SHA-256 is always proven.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.engine.disk.files import map_os_errors
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.sizes import size_text
+from megalfs.engine.protocol.link import Link
+from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.pull.targets import Wanted
+from megalfs.engine.store.path_marks import pulled_at
+from megalfs.errors import NotFoundError, PolicyError
+
+if TYPE_CHECKING:
+    from megalfs.engine.pull.members import Members, MembersFile
+    from megalfs.engine.store.root import Root
+
+SHOWN_MAX = 8
+HINT = "a file name is looked up only for a free path; name one with -o"
+
+
+async def at_members(
+    name: str, members: Members, root: Root, *, cwd: Path, dest: Path | None
+) -> tuple[Wanted | None, Sequence[MembersFile]]:
+    """Looks a file name up, unless something is at its target.
+
+    Returns:
+        The directory that an earlier pull has begun at the target, so that the same command resumes it; or the files.
+
+    Raises:
+        NotFoundError: something else is at the target.
+    """
+    where = cwd if dest is None else cwd / dest
+    with map_os_errors(f"cannot use {str(where)!r}"):
+        target = where / name if await asyncio.to_thread(where.is_dir) else where
+        if not await asyncio.to_thread(os.path.lexists, target):
+            return None, await members.files(name)
+        begun = await asyncio.to_thread(_tree_at, root, target) if dest is None else None
+    if begun is None:
+        raise _taken(name, target)
+    return begun, []
+
+
+def _tree_at(root: Root, path: Path) -> Wanted | None:
+    if not path.is_dir() or (oid := pulled_at(root, path)) is None:
+        return None
+    note = f"{escape_for_terminal(path.name)} stays the version that was pulled there: {HINT}"
+    return Wanted(oid=oid, name=path.name, kind="tree", note=note)
+
+
+def _taken(name: str, target: Path) -> NotFoundError:
+    return NotFoundError(
+        f"no source knows the signed name '{escape_for_terminal(name)}', and {str(target)!r} exists",
+        hint=HINT,
+    )
+
+
+def check_directory(name: str, wanted: Wanted, root: Root, directory: Path) -> None:
+    """Raises NotFoundError if `-o` names a directory with other files, and that is the target of a tree. Blocks."""
+    with map_os_errors(f"cannot use {str(directory)!r}"):
+        is_used = wanted.kind == "tree" and directory.is_dir() and any(directory.iterdir())
+    if is_used and pulled_at(root, directory) != wanted.oid:
+        raise _taken(name, directory)
+
+
+def only_one(name: str, files: Sequence[MembersFile], named: frozenset[HostPort]) -> Wanted:
+    """The one blob among the members' answers. The machines that the user named have precedence.
+
+    Raises:
+        PolicyError: there are different ones.
+    """
+    files = sorted([each for each in files if each.place in named] or files, key=lambda each: each.machine)
+    different = list({each.blob.oid: each for each in reversed(files)}.values())[::-1]
+    shown, first = escape_for_terminal(name), files[0]
+    if len(different) > 1:
+        more = f" and {len(different) - SHOWN_MAX} more" * (len(different) > SHOWN_MAX)
+        listed = " and ".join(_described(name, each) for each in different[:SHOWN_MAX])
+        raise PolicyError(
+            f"members have published {len(different)} different files as '{shown}': {listed}{more}",
+            hint="pull the link of the one that you want",
+        )
+    return Wanted(
+        oid=first.blob.oid,
+        name=name,
+        kind=first.blob.kind,
+        sources=Sources(peers=tuple(dict.fromkeys(each.place for each in files))),
+        note=f"{shown} is {first.blob.oid}, published on {first.machine} ({first.place}) by {first.key}",
+    )
+
+
+def _described(name: str, file: MembersFile) -> str:
+    link = Link(oid=file.blob.oid, name=name, kind=file.blob.kind, peers=(file.place,))
+    return f"{size_text(file.blob.size)} on {file.machine}: {link}"

@@ -1,0 +1,138 @@
+"""The refusal of a name that only unaccepted keys have signed. It prints the line that accepts one."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.sizes import size_text
+from megalfs.engine.protocol.names import SignedName
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.engine.protocol.sources import Sources, place_of
+from megalfs.engine.store.name_owners import NameOwner, owner_command
+from megalfs.engine.swarm.asking import ask_all
+from megalfs.engine.swarm.questions import Meant, WantedMeaning
+from megalfs.errors import MegalfsError, PolicyError
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+
+SHOWN_MAX = 4  # publishers in one line
+HOLDERS_MAX = 8  # the machines that are asked whether they are the publisher
+DETAILS_S = 3.0
+
+
+class Unaccepted(Struct, frozen=True):
+    """A record, and the node or bucket that had it."""
+
+    signed: SignedName
+    place: HostPort | str
+
+
+class UnacceptedError(PolicyError):
+    """Only keys that this machine has not accepted have signed a name.
+
+    Its text suits a subscription. `refusal_for_pull` rewrites it for a command.
+    """
+
+    offers: Sequence[Unaccepted] = ()
+    owner: NameOwner | None = None
+
+
+class ContestedError(PolicyError):
+    """Several members have signed a name that has no owner here."""
+
+
+def unaccepted(
+    name: str, offers: Sequence[Unaccepted], owner: NameOwner | None, *, has_trusted: bool
+) -> PolicyError:
+    """The refusal of some records.
+
+    Args:
+        has_trusted: `trusted_keys` is set, so an owner would have no effect.
+    """
+    key = offers[0].signed.key
+    trusting = f"megalfs config set trusted_keys --add {key} && megalfs node reload"
+    error = UnacceptedError(
+        _text(name, [f"{each.signed.key} at {each.place}" for each in offers], owner),
+        hint=f"if you trust that key: {trusting if has_trusted else owner_command(name, key)}",
+    )
+    error.offers, error.owner = offers, owner
+    return error
+
+
+def _text(name: str, offers: Sequence[str], owner: NameOwner | None) -> str:
+    shown, listed = escape_for_terminal(name), "; ".join(offers[:SHOWN_MAX])
+    if owner is not None:
+        return f"'{shown}' belongs to {owner.did} here, but is now offered under another key: {listed}"
+    return f"'{shown}' is published, but under no key that you accepted: {listed}"
+
+
+def contested(name: str, keys: Sequence[NodeKey]) -> PolicyError:
+    """The refusal of a name that several members have signed."""
+    listed = ", ".join(map(str, keys[:SHOWN_MAX]))
+    return ContestedError(
+        f"several members have signed '{escape_for_terminal(name)}', so none is followed: {listed}",
+        hint=f"withdraw all but one, or choose here: {owner_command(name, 'KEY')}",
+    )
+
+
+async def refusal_for_pull(
+    name: str, error: UnacceptedError, node: PeerNode, sources: Sources, options: Sequence[str]
+) -> PolicyError:
+    """Adds each publisher's machine and the size, and the command that works.
+
+    Args:
+        options: the user's other options, for that command.
+    """
+    offers = error.offers[:SHOWN_MAX]
+    found = await asyncio.gather(*(_publisher(each, node, sources) for each in offers))
+    texts, commands = [], []
+    for offer, (machine, size) in zip(offers, found, strict=True):
+        record, key = offer.signed.record, offer.signed.key
+        size = record.size if record.kind == "blob" else size
+        what = size_text(size) if size or record.kind == "blob" else "a directory"
+        texts.append(f"{what} {f'on {machine}' if machine else f'known to {offer.place}'}, signed by {key}")
+        words = [escape_for_terminal(name), *_source(machine or offer.place, sources), "--key", str(key)]
+        commands.append(f"megalfs pull {shlex.join([*words, *options])}")
+    trust = (
+        "if you trust that machine and key" if len(commands) == 1 else "type the line of the one you trust"
+    )
+    return PolicyError(_text(name, texts, error.owner), hint=f"{trust}: {' or: '.join(commands)}")
+
+
+def _source(place: HostPort | str, sources: Sources) -> list[str]:
+    if isinstance(place, str):
+        return ["--origin", place]
+    tracker = next((url for url in sources.trackers if place_of(url) == place), None)
+    return ["--peer", str(place)] if tracker is None else ["--tracker", tracker]
+
+
+async def _publisher(offer: Unaccepted, node: PeerNode, sources: Sources) -> tuple[HostPort | None, int]:
+    """The address of the machine that has signed a record, and the size of all files; None and 0 if unknown."""
+    record, machine, size = offer.signed.record, None, 0
+
+    async def ask(place: HostPort) -> None:
+        nonlocal machine, size
+        session = await node.peers.connect(place.host, place.port)
+        if is_signer := session.key == offer.signed.key:
+            machine = machine or place
+        with suppress(MegalfsError):
+            meant = await node.calls.ask_session(
+                session, "meaning", WantedMeaning(str(record.oid)[:-1]), Meant
+            )
+            size = meant.size if is_signer else size or meant.size
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(DETAILS_S):
+            listed = await node.announcer.listed_peers(sources.trackers, [record.oid], is_optional=True)
+            places = [] if isinstance(offer.place, str) else [offer.place]
+            await ask_all(node.peers, [*places, *listed][:HOLDERS_MAX], ask, is_optional=True)
+    return machine, size

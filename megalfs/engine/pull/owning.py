@@ -1,0 +1,72 @@
+"""Decides when a name gets an owner, and when the owner counts. `store/name_owners.py` stores owners."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from typing import TYPE_CHECKING
+
+from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.engine.pull.name_refusal import contested
+from megalfs.engine.store.name_owners import NameOwner, NameOwners, owner_command
+from megalfs.engine.store.naming import is_published
+from megalfs.errors import MegalfsError
+
+if TYPE_CHECKING:
+    from megalfs.config import Settings
+    from megalfs.engine.protocol.names import SignedName
+    from megalfs.engine.pull.members import Members
+    from megalfs.engine.store.blobs import Store
+
+log = logging.getLogger(__name__)
+
+
+def owner_in_force(store: Store, settings: Settings, name: str) -> NameOwner | None:
+    """A name's owner, unless `trusted_keys` decides. Outside a cluster, a publisher follows itself. Blocks."""
+    owner = None if settings.trusted_keys else NameOwners(store.root).of(name)
+    return None if owner and not settings.follow_cluster and is_published(store, name) else owner
+
+
+async def elect(name: str, store: Store, members: Members, *, is_kept: bool) -> NameOwner | None:
+    """Makes the only member that publishes a name its owner. Returns None if no member does.
+
+    Args:
+        is_kept: store the owner.
+
+    Raises:
+        PolicyError: several members publish it.
+    """
+    now = time.time()  # noqa: TID251 - compared with the publisher's date
+    newest = {
+        (each.key, each.record.name): each.record
+        for each in sorted(await members.records(name), key=lambda each: each.record.seq)
+    }
+    keys = {key for (key, _), each in newest.items() if not (each.is_withdrawn or each.is_expired(now))}
+    if len(keys) > 1:
+        raise contested(name, sorted(keys))
+    if not keys:
+        return None
+    owner = NameOwner.of(name, keys.pop(), is_member=True)
+    if not is_kept or store.root.is_read_only:
+        return owner
+    return await asyncio.to_thread(NameOwners(store.root).claim, owner)
+
+
+def remember(store: Store, settings: Settings, signed: SignedName) -> None:
+    """Makes a key that the user has accepted the owner. One pull does not change what a member follows. Blocks."""
+    name, owners = signed.record.name, NameOwners(store.root)
+    owner, shown = NameOwner.of(name, signed.key), escape_for_terminal(name)
+    if store.root.is_read_only or signed.key in {*settings.trusted_keys, store.root.identity.public_key()}:
+        return
+    try:
+        if (before := owners.claim(owner)).key == signed.key:
+            return
+        if settings.follow_cluster:
+            command = owner_command(name, signed.key)
+            log.warning("'%s' still belongs to %s here; to change that: %s", shown, before.did, command)
+        else:
+            owners.put(owner)
+            log.warning("'%s' now belongs to %s here, and not to %s", shown, owner.did, before.did)
+    except MegalfsError as error:
+        log.warning("cannot remember the key of '%s': %s", shown, error.line)

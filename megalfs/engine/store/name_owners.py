@@ -1,0 +1,111 @@
+"""Remembers which key owns a name on this machine, as ssh remembers the key of a host.
+
+A key becomes the owner when the user accepts it, or when it is the only cluster member that has signed the name. The
+owner of a name also owns its channels. Each name has one file, so the first of two processes wins without a lock.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec import Struct
+
+from megalfs.engine.disk.files import entries, map_os_errors, write_atomic, write_new
+from megalfs.engine.protocol.names import main_name
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.errors import StoreError, UsageError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from megalfs.engine.store.root import Root
+
+
+class NameOwner(Struct, frozen=True):
+    """The key that a name follows. `is_member` means that membership chose it, and not the user."""
+
+    name: str
+    did: str
+    is_member: bool = False
+
+    @classmethod
+    def of(cls, name: str, key: NodeKey, *, is_member: bool = False) -> NameOwner:
+        """The owner of a name, or of the name that a channel belongs to."""
+        return cls(main_name(name), str(key), is_member)
+
+    @property
+    def key(self) -> NodeKey:
+        """The parsed key."""
+        return NodeKey.parse(self.did)
+
+
+def owner_command(name: str, key: NodeKey | str) -> str:
+    """The command that gives a name to a key."""
+    return f"megalfs cluster owner {shlex.quote(escape_for_terminal(main_name(name)))} {key}"
+
+
+class NameOwners:
+    """The owners in one root. Methods block, and raise MegalfsError."""
+
+    def __init__(self, root: Root) -> None:
+        self._directory = root.host / "name-owners"
+
+    def of(self, name: str) -> NameOwner | None:
+        """The owner of a name. A damaged file is an error, since any other key could take the name otherwise."""
+        path = self._path(name)
+        try:
+            return _read(path)
+        except (msgspec.MsgspecError, UsageError) as error:
+            raise StoreError(f"{str(path)!r} is damaged", hint=owner_command(name, "KEY")) from error
+
+    def all(self) -> list[NameOwner]:
+        """Every owner whose file is intact, by name."""
+        found = []
+        with map_os_errors(f"cannot read {str(self._directory)!r}"):
+            paths = entries(self._directory)
+        for path in paths:
+            try:
+                found.append(_read(path))
+            except (msgspec.MsgspecError, UsageError):  # `of` reports it
+                continue
+        return sorted(filter(None, found), key=lambda each: each.name)
+
+    def claim(self, owner: NameOwner) -> NameOwner:
+        """Stores an owner unless the name has one. Returns the one that counts."""
+        with map_os_errors(f"cannot write to {str(self._directory)!r}"):
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            is_first = write_new(self._path(owner.name), msgspec.json.encode(owner))
+        return owner if is_first else self.of(owner.name) or owner
+
+    def put(self, owner: NameOwner) -> None:
+        """Stores an owner, and replaces an earlier one."""
+        with map_os_errors(f"cannot write to {str(self._directory)!r}"):
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            write_atomic(self._path(owner.name), msgspec.json.encode(owner), durable=True)
+
+    def forget(self, name: str) -> bool:
+        """Removes a name's owner. Returns whether it had one."""
+        with map_os_errors(f"cannot write to {str(self._directory)!r}"):
+            try:
+                self._path(name).unlink()
+            except FileNotFoundError:
+                return False
+        return True
+
+    def _path(self, name: str) -> Path:
+        return self._directory / hashlib.sha256(main_name(name).encode()).hexdigest()
+
+
+def _read(path: Path) -> NameOwner | None:
+    with map_os_errors(f"cannot read {str(path)!r}"):
+        try:
+            content = path.read_bytes()
+        except FileNotFoundError:
+            return None
+    owner = msgspec.json.decode(content, type=NameOwner)
+    NodeKey.parse(owner.did)
+    return owner

@@ -1,0 +1,222 @@
+"""`cluster init` and `join`, the owners of names, and file names within a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from nodes import keeper, place, publish, running, states, until, url
+from processes import Megalfs, wait_until
+
+from megalfs.engine.node.member_answers import MemberFiles, WantedOfMembers
+from megalfs.engine.node.node import PeerNode
+from megalfs.engine.node.reload import apply
+from megalfs.engine.pull.name_lookup import Names, WithdrawnError, resolve
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.pull.targets import Wanted
+from megalfs.engine.store.name_owners import NameOwner, NameOwners
+from megalfs.engine.store.naming import withdraw_name
+from megalfs.engine.store.published_paths import id_of_file_name
+from megalfs.errors import NotAuthorisedError, NotFoundError, PolicyError
+
+NewNode = Callable[[str], Megalfs]
+TICKET = f"megalfs-cluster:{'ab' * 32},tracker=http://head:7427"
+
+
+def settings_of(machine: Megalfs, text: str | None = None) -> dict[str, Any]:
+    machine.environ["XDG_CONFIG_HOME"] = str(machine.directory / "config")
+    path = machine.directory / "config" / "megalfs" / "config.toml"
+    if text is not None:
+        path.parent.mkdir(parents=True)
+        path.write_text(text)
+    return tomllib.loads(path.read_text())
+
+
+def test_init_and_join_keep_the_settings_and_can_be_repeated(new_node: NewNode) -> None:
+    head, gpu = new_node("head"), new_node("gpu")
+    for machine in (head, gpu):
+        settings_of(machine, 'rack = "a"\ntrackers = ["http://spare:7427"]\n')
+    first = head.ok("cluster", "init", "--address", "head:7427")
+    assert "megalfs node start" in first.err
+    assert head.ok("cluster", "init").out == first.out
+    (gpu.directory / "ticket").write_text(first.out.replace("\n", "\r\n"), encoding="utf-16")
+    gpu.ok("cluster", "join", "ticket")
+    joined = settings_of(gpu)
+    secret = Path(joined.pop("cluster_secret"))
+    assert joined == {
+        "rack": "a",
+        "trackers": ["http://head:7427", "http://spare:7427"],
+        "follow_cluster": True,
+    }
+    assert secret.read_text() == Path(settings_of(head)["cluster_secret"]).read_text()
+    assert secret.stat().st_mode & 0o077 == 0
+    (gpu.directory / "other").write_text(TICKET)
+    assert gpu.run("cluster", "join", "other").code == 8
+    gpu.ok("cluster", "join", "other", "--force")
+    assert secret.read_text().strip() in first.out, "the earlier secret is not lost"
+    assert Path(settings_of(gpu)["cluster_secret"]).read_text().strip() in TICKET
+
+
+def test_a_bad_ticket_changes_nothing_and_is_not_shown(megalfs: Megalfs) -> None:
+    settings_of(megalfs, "\n")
+    for text in (TICKET[:70], TICKET.replace("http:", "ftp:"), None):
+        (megalfs.directory / "ticket").write_text(text or "")
+        done = megalfs.run("cluster", "join", "ticket" if text else TICKET)
+        assert (done.code, "abab" in done.err) == (2, False), done.err
+    assert settings_of(megalfs) == {}
+
+
+def test_the_line_of_a_refusal_works_and_its_key_is_remembered(new_node: NewNode) -> None:
+    ann, eve, bob = map(new_node, ("ann", "eve", "bob"))
+    tracker = ("--tracker", f"http://{new_node('head').serve('tracker').address}")
+
+    (ann.directory / "m").mkdir()
+    (ann.directory / "m" / "w.bin").write_bytes(b"a" * 300_000)
+    address = ann.serve("seed", "m", "--name", "m", *tracker).address
+    wait_until(lambda: bob.run("pull", "m", *tracker).code == 10, "the tracker knows the name")
+    refusal = bob.run("pull", "m", "-o", "my copy", *tracker).err
+    assert f"293 KiB on {address}, signed by {ann.ok('auth', 'show').out.strip()}" in refusal
+    bob.ok("pull", *shlex.split(refusal.partition("megalfs pull ")[2]))
+    assert (bob.directory / "my copy" / "w.bin").read_bytes() == b"a" * 300_000
+    bob.ok("pull", "m", "-o", "again", *tracker)
+    (eve.directory / "m").write_bytes(b"eve's")
+    address = eve.serve("seed", "m", "--name", "m").address
+    bob.environ["MEGALFS_PEERS"] = address
+    refused = bob.run("pull", "m")
+    assert (refused.code, "belongs to" in refused.err) == (10, True)
+    bob.ok("pull", "m", "--peer", address)
+    assert (bob.directory / "m").read_bytes() == b"eve's"
+    assert eve.ok("auth", "show").out.strip() in bob.ok("cluster", "owner", "m").out
+
+
+@pytest.fixture
+def member(tmp_path: Path) -> dict[str, Any]:
+    (tmp_path / "secret").write_text("ab" * 32)
+    return {"cluster_secret": str(tmp_path / "secret"), "follow_cluster": True}
+
+
+async def look_up(node: PeerNode, name: str, cwd: Path) -> Wanted:
+    names = Names(node, node.settings.sources, PullOptions())
+    return (await resolve(name, cwd=cwd, store=node.store, names=names))[0]
+
+
+async def announced(head: PeerNode, node: PeerNode, name: str) -> None:
+    signed = node.store.name(node.key.public, name)
+    node.announcer.wake()
+    await until(lambda: signed in head.announcer.names(name, keys={node.key.public}, is_any=False))
+
+
+def test_the_first_member_owns_a_name_and_its_channels(tmp_path: Path, member: dict[str, Any]) -> None:
+    async def scene() -> None:
+        async with running(tmp_path / "head", **member) as head:
+            joined = member | {"trackers": (url(head),)}
+            async with (
+                running(tmp_path / "ann", **joined) as ann,
+                running(tmp_path / "bob", **joined) as bob,
+                running(tmp_path / "eve", trackers=joined["trackers"]) as eve,
+                running(tmp_path / "gpu", **joined) as gpu,
+                running(tmp_path / "late", **joined) as late,
+                running(tmp_path / "plain", **joined | {"follow_cluster": False}) as plain,
+                running(tmp_path / "strict", **joined, trusted_keys=frozenset({eve.key.public})) as strict,
+            ):
+                of_eve = publish(eve, tmp_path / "e" / "m", b"eve", name="m")
+                await announced(head, eve, "m")
+                with pytest.raises(PolicyError, match="no key that you accepted"):
+                    await look_up(gpu, "m", tmp_path)
+                of_ann = publish(ann, tmp_path / "a" / "m", b"ann", name="m")
+                await announced(head, ann, "m")
+                wanted = await look_up(gpu, "m", tmp_path)
+                assert (wanted.oid, wanted.sources.keys) == (of_ann.oid, frozenset()), "its hash is proven"
+                assert (await look_up(strict, "m", tmp_path)).oid == of_eve.oid
+                with pytest.raises(PolicyError, match="no key that you accepted"):
+                    await look_up(plain, "m", tmp_path)
+
+                for name in ("m@canary", "m"):
+                    of_bob = publish(bob, tmp_path / "b" / name, b"bob", name=name)
+                    await announced(head, bob, name)
+                    with pytest.raises(PolicyError, match="several members"):
+                        await look_up(late, name, tmp_path)
+                assert (await look_up(gpu, "m", tmp_path)).oid == of_ann.oid
+                with pytest.raises(PolicyError, match="belongs to"):
+                    await look_up(gpu, "m@canary", tmp_path)
+
+                withdraw_name(ann.store, "m")
+                await announced(head, ann, "m")
+                with pytest.raises(WithdrawnError):
+                    await look_up(gpu, "m", tmp_path)
+                assert (await look_up(late, "m", tmp_path)).oid == of_bob.oid
+                NameOwners(gpu.store.root).put(NameOwner.of("m", bob.key.public))
+                assert (await look_up(gpu, "m", tmp_path)).oid == of_bob.oid
+
+    asyncio.run(scene())
+
+
+def test_a_follower_vouches_for_a_publisher_that_is_gone(tmp_path: Path, member: dict[str, Any]) -> None:
+    """The second tracker has never met the publisher, as after a restart. It keeps the name itself."""
+    keeping = member | {"services": [keeper(tmp_path / "cache")], "keep": ("m",)}
+
+    async def scene() -> None:
+        async with running(tmp_path / "ann", **member) as ann:
+            publish(ann, tmp_path / "m", b"ann", name="m")
+            async with running(tmp_path / "gpu", **keeping, peers=(place(ann),)) as gpu:
+                await until(lambda: states(gpu.keeping()) == {"m": "ready"})
+        async with running(tmp_path / "head", **keeping) as head:
+            apply(head, replace(head.settings, trackers=(url(head),)))
+            async with running(tmp_path / "gpu", **keeping, trackers=(url(head),)):
+                await until(lambda: states(head.keeping()) == {"m": "ready"})
+
+    asyncio.run(scene())
+
+
+def test_members_find_a_file_by_its_file_name(tmp_path: Path, member: dict[str, Any]) -> None:
+    name, secret = "model.bin", {"cluster_secret": member["cluster_secret"]}
+
+    async def scene() -> None:
+        async with running(tmp_path / "head", is_tracker=True, **secret) as head:
+            tracked: dict[str, Any] = {"trackers": (url(head),)}
+            async with (
+                running(tmp_path / "ann", **secret, **tracked) as ann,
+                running(tmp_path / "bob", **secret, **tracked) as bob,
+                running(tmp_path / "gpu", **secret, **tracked) as gpu,
+                running(tmp_path / "eve", **tracked, peers=(place(ann),)) as eve,
+                running(
+                    tmp_path / "strict", **secret, **tracked, trusted_keys=frozenset({ann.key.public})
+                ) as strict,
+            ):
+
+                def holders(asker: PeerNode) -> int:
+                    return len(head.announcer.peers_of(id_of_file_name(name), asker.key.public))
+
+                first = publish(ann, tmp_path / "a" / name, b"ann")
+                await until(lambda: holders(gpu) == 1)
+                wanted = await look_up(gpu, name, tmp_path)
+                assert (wanted.oid, wanted.sources.keys) == (first.oid, frozenset())
+                assert str(ann.key.public) in str(wanted.note)
+                for node in (eve, strict):
+                    with pytest.raises(NotFoundError, match="knows the name"):
+                        await look_up(node, name, tmp_path)
+                assert holders(eve) == 0
+                with pytest.raises(NotAuthorisedError):
+                    await eve.calls.ask(place(ann), "published", WantedOfMembers(name), MemberFiles)
+                (tmp_path / "taken" / name).mkdir(parents=True)
+                with pytest.raises(NotFoundError, match="exists"):
+                    await look_up(gpu, name, tmp_path / "taken")
+
+                publish(eve, tmp_path / "e" / name, b"eve", name=name)
+                await announced(head, eve, name)
+                assert (await look_up(gpu, name, tmp_path)).oid == first.oid
+                second = publish(bob, tmp_path / "b" / name, b"bob")
+                await until(lambda: holders(gpu) == 2)
+                with pytest.raises(PolicyError, match="2 different") as refused:
+                    await look_up(gpu, name, tmp_path)
+                assert all(str(each.oid) in str(refused.value) for each in (first, second))
+                first.path.unlink()
+                assert (await look_up(gpu, name, tmp_path)).oid == second.oid
+
+    asyncio.run(scene())
