@@ -64,24 +64,36 @@ class _Tab:
 
 
 def look(
-    url: str, directory: Path, *, until: str, width: int = 1600, is_dark: bool = False, picture: str = ""
+    url: str,
+    directory: Path,
+    *,
+    until: str,
+    width: int = 1600,
+    is_dark: bool = False,
+    picture: str = "",
+    height: int = HEIGHT,
 ) -> Look:
     """Opens a page and waits for a text on it.
 
     Args:
         directory: for what the browser writes.
-        width: of the window, in CSS pixels.
+        width, height: of the window, in CSS pixels.
         picture: the name of a PNG file there.
     """
     with _browser(directory / "browser") as port:
-        return asyncio.run(_look(port, url, until, width, is_dark, directory / picture if picture else None))
+        return asyncio.run(
+            _look(port, url, until, (width, height), is_dark, directory / picture if picture else None)
+        )
 
 
-async def _look(port: str, url: str, until: str, width: int, is_dark: bool, picture: Path | None) -> Look:
+async def _look(
+    port: str, url: str, until: str, size: tuple[int, int], is_dark: bool, picture: Path | None
+) -> Look:
+    width, height = size
     async with _tab(port) as tab:
         scheme = {"name": "prefers-color-scheme", "value": "dark" if is_dark else "light"}
         await tab.ask("Emulation.setEmulatedMedia", features=[scheme])
-        metrics = {"width": width, "height": HEIGHT, "deviceScaleFactor": 1, "mobile": width < 600}
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         await tab.ask("Emulation.setDeviceMetricsOverride", **metrics)
         for domain in ("Runtime", "Log", "Page"):
             await tab.ask(f"{domain}.enable")

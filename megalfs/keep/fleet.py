@@ -50,6 +50,7 @@ from megalfs.keep.core.fleet import (
     sentence,
 )
 from megalfs.keep.core.keep import without_channel
+from megalfs.keep.served import Served
 from megalfs.version import __version__
 
 if TYPE_CHECKING:
@@ -114,6 +115,7 @@ class FleetService:
     def __init__(self, node: PeerNode) -> None:
         self._node = node
         self._fleet = Fleet()
+        self._served = Served(node)
         self._tasks = Tasks()
         # A tracker may run beside the node of its root.
         self._path = node.store.root.host / ("fleet.json" if node.is_tracker else "fleet-node.json")
@@ -132,6 +134,7 @@ class FleetService:
         return [
             web.get("/", self._page),
             web.get("/v1/fleet", self._document),
+            web.get("/v1/served", self._served_document),
             web.post(FORGET_PATH, self._forget_everywhere),
         ]
 
@@ -347,6 +350,10 @@ class FleetService:
     async def _page(self, _: web.Request) -> web.Response:
         text = files("megalfs.keep").joinpath("page", "status.html").read_text(encoding="utf-8")
         return web.Response(text=text, content_type="text/html", headers=_HEADERS)
+
+    async def _served_document(self, _: web.Request) -> web.Response:
+        body = msgspec.json.encode(await self._served.document())
+        return web.Response(body=body, content_type="application/json", charset="utf-8", headers=_HEADERS)
 
     async def _document(self, _: web.Request) -> web.Response:
         body = msgspec.json.encode(await asyncio.to_thread(_as_document, await self._ask()))

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 OPEN_PATHS = frozenset({"/healthz", "/readyz"})
-LOOK_PATHS = frozenset({"/", "/metrics", "/v1/fleet", "/v1/status"})
+LOOK_PATHS = frozenset({"/", "/metrics", "/v1/fleet", "/v1/served", "/v1/status"})
 NODE_PATHS = ("/v1/file/", "/v1/files")  # nodes use calls for everything else
 _LOCAL_SUFFIXES = (".local", ".localhost", ".internal", ".lan", ".home.arpa", ".megalfs")
 
