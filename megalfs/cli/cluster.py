@@ -88,11 +88,29 @@ def _join(context: Context) -> int:
             hint=f"megalfs cluster join --force {shlex.quote(context.args.file)}",
         )
     _write(context, path, settings, ticket, secret_file=settings.cluster_secret * (ticket.secret in known))
+    if known and ticket.secret not in known:
+        _forget_members(context)
     if context.ui.is_json:
         context.ui.record({"trackers": list(ticket.trackers), "settings": str(path)})
     context.ui.note(f"joined the cluster whose tracker is {ticket.trackers[0]}")
     _say_what_to_start(context, path, settings)
     return 0
+
+
+def _forget_members(context: Context) -> None:
+    """Otherwise this machine would tell its new cluster that the publishers of the former one are members."""
+    from megalfs.engine.store.name_owners import NameOwners
+
+    if context.args.system:
+        context.ui.warn(
+            "the service still follows its former publishers; as its user, see: megalfs cluster owner"
+        )
+        return
+    with suppress(NotFoundError):
+        owners = NameOwners(context.root(create=False))
+        for each in owners.all():
+            if each.is_member:
+                owners.forget(each.name)
 
 
 def _read_ticket(file: str) -> ClusterTicket:

@@ -195,7 +195,7 @@ def publish_paths(
             context.ui.note(_summary(entry, time.monotonic() - started_s))
             if to is None and path == next(reversed(sizes)) and store.root.processes.read_node() is None:
                 context.ui.note("no node runs here that could serve this; start one: megalfs node start")
-            show_link(context.ui, link, name=name, origin=to)
+            show_link(context, link, name=name, origin=to)
     return 0
 
 
@@ -220,13 +220,18 @@ def _send(
         ui.note(f"{to} had all of it already")
 
 
-def show_link(ui: Ui, link: Link, *, name: str | None = None, origin: str | None = None) -> None:
+def show_link(context: Context, link: Link, *, name: str | None = None, origin: str | None = None) -> None:
     """Prints the command to type on another machine. Without a terminal, stdout has only the link.
 
     Args:
         name: a signed name. A pull by name gets the version that is current at that time.
         origin: a bucket that serves the files even while this node is down.
     """
+    ui = context.ui
+    if origin is None and context.settings().follows_members and (short := name or link.name):
+        ui.note(
+            f"on a member of the cluster, type: megalfs pull {'-- ' * short.startswith('-')}{shlex.quote(short)}"
+        )
     called = None if name is None else shlex.quote(name)
     target = str(link.short()) if called is None or not link.peers else f"{called} --peer {link.peers[-1]}"
     if origin is not None:

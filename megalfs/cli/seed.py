@@ -142,4 +142,4 @@ def _poll(context: Context, store: Store, watched: Republisher, progress: Callab
     if ui.is_json:
         ui.record(record_of(PublishedLink.of(entry, link)))
     else:
-        show_link(ui, link, name=name)
+        show_link(context, link, name=name)

@@ -279,7 +279,7 @@ def _print_ready(context: Context, store: Store, info: NodeInfo, *, is_tracker: 
         show_others(context, store, [blob.path for blob in info.blobs])
     if not ui.is_json:
         for blob in info.blobs:
-            show_link(ui, blob.link, name=context.args.name)
+            show_link(context, blob.link, name=context.args.name)
 
 
 def _served_text(blobs: Sequence[PublishedLink]) -> str:

@@ -10,19 +10,25 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from adversaries import MIB, forge_state, make_model, manifest_of
 from msgspec.structs import replace
 from nodes import keeper, place, publish, running, states, until, url
 from processes import Megalfs, wait_until
 
-from megalfs.engine.node.member_answers import MemberFiles, WantedOfMembers
+from megalfs.engine.node.member_answers import MemberFiles, WantedOfMembers, _voucher
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.node.reload import apply
+from megalfs.engine.protocol.names import NameRecord
+from megalfs.engine.protocol.node_key import NodeKey
+from megalfs.engine.protocol.signing import sign_manifest
 from megalfs.engine.pull.name_lookup import Names, WithdrawnError, resolve
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.targets import Wanted
 from megalfs.engine.store.name_owners import NameOwner, NameOwners
-from megalfs.engine.store.naming import withdraw_name
+from megalfs.engine.store.naming import sign_name, withdraw_name
 from megalfs.engine.store.published_paths import id_of_file_name
+from megalfs.engine.store.reasons import PUBLIC
+from megalfs.engine.store.root import Root
 from megalfs.errors import NotAuthorisedError, NotFoundError, PolicyError
 
 NewNode = Callable[[str], Megalfs]
@@ -58,7 +64,12 @@ def test_init_and_join_keep_the_settings_and_can_be_repeated(new_node: NewNode) 
     assert secret.stat().st_mode & 0o077 == 0
     (gpu.directory / "other").write_text(TICKET)
     assert gpu.run("cluster", "join", "other").code == 8
+    key = NodeKey.parse(gpu.ok("auth", "init").out.strip())
+    owners = NameOwners(Root.open(gpu.root, create=False))
+    for owner in (NameOwner.of("chosen", key), NameOwner.of("elected", key, is_member=True)):
+        owners.put(owner)
     gpu.ok("cluster", "join", "other", "--force")
+    assert [each.name for each in owners.all()] == ["chosen"]
     assert secret.read_text().strip() in first.out, "the earlier secret is not lost"
     assert Path(settings_of(gpu)["cluster_secret"]).read_text().strip() in TICKET
 
@@ -92,7 +103,8 @@ def test_the_line_of_a_refusal_works_and_its_key_is_remembered(new_node: NewNode
     assert (refused.code, "belongs to" in refused.err) == (10, True)
     bob.ok("pull", "m", "--peer", address)
     assert (bob.directory / "m").read_bytes() == b"eve's"
-    assert eve.ok("auth", "show").out.strip() in bob.ok("cluster", "owner", "m").out
+    assert (key := eve.ok("auth", "show").out.strip()) in bob.ok("cluster", "owner", "m").out
+    assert f"belongs to {key}" in bob.ok("publish", "again", "--name", "m").err
 
 
 @pytest.fixture
@@ -125,14 +137,17 @@ def test_the_first_member_owns_a_name_and_its_channels(tmp_path: Path, member: d
                 running(tmp_path / "plain", **joined | {"follow_cluster": False}) as plain,
                 running(tmp_path / "strict", **joined, trusted_keys=frozenset({eve.key.public})) as strict,
             ):
+                eve.announcer.also.add(voucher := _voucher("m", eve.key.public))
                 of_eve = publish(eve, tmp_path / "e" / "m", b"eve", name="m")
                 await announced(head, eve, "m")
+                assert head.announcer.peers_of(voucher), "a stranger vouches for itself"
                 with pytest.raises(PolicyError, match="no key that you accepted"):
                     await look_up(gpu, "m", tmp_path)
                 of_ann = publish(ann, tmp_path / "a" / "m", b"ann", name="m")
                 await announced(head, ann, "m")
                 wanted = await look_up(gpu, "m", tmp_path)
                 assert (wanted.oid, wanted.sources.keys) == (of_ann.oid, frozenset()), "its hash is proven"
+                NameOwners(plain.store.root).put(NameOwner.of("m", ann.key.public, is_member=True))
                 assert (await look_up(strict, "m", tmp_path)).oid == of_eve.oid
                 with pytest.raises(PolicyError, match="no key that you accepted"):
                     await look_up(plain, "m", tmp_path)
@@ -174,6 +189,35 @@ def test_a_follower_vouches_for_a_publisher_that_is_gone(tmp_path: Path, member:
     asyncio.run(scene())
 
 
+@pytest.mark.parametrize("is_trusted", [False, True])
+def test_membership_never_replaces_the_proof(
+    tmp_path: Path, member: dict[str, Any], is_trusted: bool
+) -> None:
+    """The publisher signs a manifest with a wrong SHA-256 state. Only a proof finds that out."""
+    model = make_model(tmp_path, size=4 * MIB)
+    forged = forge_state(manifest_of(model), b"").manifest
+
+    async def scene() -> None:
+        async with running(tmp_path / "ann", **member) as ann:
+            ann.store.adopt(model, forged, PUBLIC, signatures=[sign_manifest(ann.key, forged.id)])
+            meaning = NameRecord(
+                name="m", oid=forged.oid, size=forged.size, manifest=forged.id, kind="blob", seq=0, expires=0
+            )
+            sign_name(ann.store, meaning)
+            keeping = member | {
+                "services": [keeper(tmp_path / "cache")],
+                "keep": ("m",),
+                "peers": (place(ann),),
+            }
+            async with running(
+                tmp_path / "gpu", **keeping, trusted_keys=frozenset([ann.key.public] * is_trusted)
+            ) as gpu:
+                await until(lambda: states(gpu.keeping()) == {"m": "ready"})
+                assert (forged.id in gpu.store.manifests(forged.oid)) is is_trusted
+
+    asyncio.run(scene())
+
+
 def test_members_find_a_file_by_its_file_name(tmp_path: Path, member: dict[str, Any]) -> None:
     name, secret = "model.bin", {"cluster_secret": member["cluster_secret"]}
 
@@ -196,7 +240,7 @@ def test_members_find_a_file_by_its_file_name(tmp_path: Path, member: dict[str, 
                 first = publish(ann, tmp_path / "a" / name, b"ann")
                 await until(lambda: holders(gpu) == 1)
                 wanted = await look_up(gpu, name, tmp_path)
-                assert (wanted.oid, wanted.sources.keys) == (first.oid, frozenset())
+                assert (wanted.oid, wanted.size, wanted.sources.keys) == (first.oid, 3, frozenset())
                 assert str(ann.key.public) in str(wanted.note)
                 for node in (eve, strict):
                     with pytest.raises(NotFoundError, match="knows the name"):

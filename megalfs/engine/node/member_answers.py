@@ -116,7 +116,7 @@ class MemberAnswers:
             signed
             for each in dict.fromkeys([main_name(name), name])
             for signed in self._names.names_of(each, asker=asker, keys=known, is_any=True)
-            if signed.key in known or self._announcer.peers_of(_voucher(name, signed.key), asker)
+            if signed.key in known or self._announcer.is_announced_by_member(_voucher(name, signed.key))
         ]
 
     async def published(self, asker: Asker, wanted: WantedOfMembers) -> MemberFiles:

@@ -93,6 +93,7 @@ def only_one(name: str, files: Sequence[MembersFile], named: frozenset[HostPort]
     return Wanted(
         oid=first.blob.oid,
         name=name,
+        size=first.blob.size if first.blob.kind == "blob" else None,
         kind=first.blob.kind,
         sources=Sources(peers=tuple(dict.fromkeys(each.place for each in files))),
         note=f"{shown} is {first.blob.oid}, published on {first.machine} ({first.place}) by {first.key}",

@@ -212,7 +212,7 @@ async def _short_elsewhere(text: str, names: Names) -> Wanted | None:
 async def _from_name(text: str, store: Store, names: Names) -> Wanted:
     signed = await newest(parse_name(text), store, names)
     name, record, settings = signed.record.name, signed.record, names.node.settings
-    owner = await asyncio.to_thread(owner_in_force, store, settings, name) if not names.followed else None
+    owner = None if names.named else await asyncio.to_thread(owner_in_force, store, settings, name)
     is_accepted = bool(names.chosen or names.named)
     if is_accepted and not names.options.is_dry:
         await asyncio.to_thread(remember, store, settings, signed)

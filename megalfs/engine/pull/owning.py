@@ -23,9 +23,14 @@ log = logging.getLogger(__name__)
 
 
 def owner_in_force(store: Store, settings: Settings, name: str) -> NameOwner | None:
-    """A name's owner, unless `trusted_keys` decides. Outside a cluster, a publisher follows itself. Blocks."""
+    """A name's owner, unless `trusted_keys` decides. Blocks.
+
+    Without `follow_cluster`, no member is followed, and a publisher follows itself.
+    """
     owner = None if settings.trusted_keys else NameOwners(store.root).of(name)
-    return None if owner and not settings.follow_cluster and is_published(store, name) else owner
+    if owner is None or settings.follows_members:
+        return owner
+    return None if owner.is_member or is_published(store, name) else owner
 
 
 async def elect(name: str, store: Store, members: Members, *, is_kept: bool) -> NameOwner | None:
@@ -61,8 +66,10 @@ def remember(store: Store, settings: Settings, signed: SignedName) -> None:
         return
     try:
         if (before := owners.claim(owner)).key == signed.key:
+            if before.is_member and not settings.follows_members:
+                owners.put(owner)
             return
-        if settings.follow_cluster:
+        if settings.follows_members:
             command = owner_command(name, signed.key)
             log.warning("'%s' still belongs to %s here; to change that: %s", shown, before.did, command)
         else:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from megalfs.engine.protocol.names import NameRecord, SignedName, parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.store.name_history import has_history, read_history, remember_name
+from megalfs.engine.store.name_owners import NameOwners, owner_command
 from megalfs.errors import NotFoundError, UsageError
 
 if TYPE_CHECKING:
@@ -55,6 +56,17 @@ def sign_name(
             "this machine's clock says %s, so others will refuse '%s' as expired; set the clock and publish again",
             _date(now_s),
             escape_for_terminal(meaning.name),
+        )
+    if (
+        not is_withdrawn
+        and (owner := NameOwners(store.root).of(meaning.name))
+        and owner.key != private.public
+    ):
+        log.warning(
+            "'%s' belongs to %s here, so machines that follow that key ignore this version; to change that on each: %s",
+            escape_for_terminal(meaning.name),
+            owner.did,
+            owner_command(meaning.name, private.public),
         )
     # Using the clock keeps a root that lost its records from restarting below a seq that peers have seen.
     seq = max(now_s, known.record.seq + 1 if known is not None else 0)

@@ -127,8 +127,8 @@ class Announcer:
         self._loop = asyncio.get_running_loop()
         self._wake = swarms.has_news
         self._lock = threading.Lock()  # guards both tables, since threads answer the requests
-        # The key is True for the table that only our cluster may read.
-        self._tables = {is_private: TrackerTable(rng=swarms.make_rng()) for is_private in (False, True)}
+        # The key is True for the table that only our cluster may read. It is first, so strangers cannot fill an answer.
+        self._tables = {is_private: TrackerTable(rng=swarms.make_rng()) for is_private in (True, False)}
         self._names = {is_private: NameTable() for is_private in (False, True)} if is_tracker else {}
         # For a tracker that cannot dial us, returns our relayed address and our address in the local network.
         self.elsewhere: Callable[[HostPort], tuple[HostPort, HostPort] | None] = lambda _: None
@@ -563,6 +563,11 @@ class Announcer:
                 each for table in tables for each in table.peers(oid, now=now, limit=PEERS_PER_ANSWER_MAX)
             ]
         return found[:PEERS_PER_ANSWER_MAX]
+
+    def is_announced_by_member(self, oid: Oid) -> bool:
+        """Whether an id is in the table that only our cluster may write to."""
+        with self._lock:
+            return bool(self._tables[True].peers(oid, now=self._loop.time(), limit=1))
 
     def _tells(self, asker: NodeKey | None, *, is_private: bool) -> bool:
         return not is_private or self._peers.cluster.has(asker)
