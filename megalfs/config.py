@@ -449,7 +449,8 @@ def _switch(about: str) -> Key:
 
 
 def _rate(about: str) -> Key:
-    return Key(about, _optional(parse_rate), _size_text)
+    read = _optional(parse_rate)
+    return Key(about, lambda value: read(f"{value:f}" if isinstance(value, float) else value), _size_text)
 
 
 def _time(about: str) -> Key:

@@ -174,8 +174,14 @@ async def _stoppable(
 def blocking(work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     """Wraps a coroutine function as a blocking one. `on_progress` is called in the caller's thread."""
 
+    name = work.__name__.removesuffix("_async")
+
     @wraps(work)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            work(*args, **kwargs).close()  # only binds the arguments
+        except TypeError as error:
+            raise TypeError(str(error).replace(work.__name__, name, 1)) from None
         on_progress = cast("Progress | None", kwargs.get("on_progress"))
         latest = Snapshot()
         news: SimpleQueue[bool] = SimpleQueue()  # False at the end
@@ -207,7 +213,7 @@ def blocking(work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
             raise
         return done.result()
 
-    run.__name__ = run.__qualname__ = work.__name__.removesuffix("_async")
+    run.__name__ = run.__qualname__ = name
     return run
 
 
@@ -233,8 +239,8 @@ async def pull_async(
     discover: bool | None = None,
     listen: str | None = None,
     advertise: str | None = None,
-    limit_up: int | str | None = None,
-    limit_down: int | str | None = None,
+    limit_up: float | str | None = None,
+    limit_down: float | str | None = None,
     include: Texts = (),
     exclude: Texts = (),
     layers: str | None = None,
@@ -498,16 +504,19 @@ class Node:
         tracker: Texts = (),
         trackers: Texts = (),
         exclude: Texts = (),
+        reader: Texts = (),
+        readers: Texts = (),
         discover: bool | None = None,
         listen: str | None = None,
         advertise: str | None = None,
-        limit_up: int | str | None = None,
-        limit_down: int | str | None = None,
+        limit_up: float | str | None = None,
+        limit_down: float | str | None = None,
         root: str | os.PathLike[str] | None = None,
     ) -> None:
         """
         Args:
             paths: published first; what this root published before is served too.
+            reader, readers: the only keys that may read `paths`, as for `publish`.
             listen: `HOST:PORT`; None: all interfaces, and the first port from 7427 on that is free.
 
         Raises:
@@ -517,6 +526,10 @@ class Node:
         self.address = self.key = ""
         self._paths = [path_of(path) for path in paths]
         self._exclude = listed(exclude)
+        self._reader = listed_keys(reader, readers)
+        self._readers = readers_of(self._reader, root)
+        if self._reader and not paths:
+            raise UsageError("reader needs a path")
         given = {
             "trackers": listed(tracker, trackers) or None, "discover": discover, "listen": listen,
             "advertise": advertise, "limit_up": limit_up, "limit_down": limit_down,
@@ -549,7 +562,10 @@ class Node:
                 _size_of(path, self._exclude, self._root)  # a bad path must not change the node
             for line in hand_over(root, running, SeedOptions.of(self._settings, self._given)):
                 log.warning("%s", line)
-            published = [publish(path, exclude=self._exclude, root=self._root) for path in self._paths]
+            published = [
+                publish(path, exclude=self._exclude, reader=self._reader, root=self._root)
+                for path in self._paths
+            ]
         self.links = [str(each.link) for each in published]
         self.address, self.key = (
             str(own_addresses(root, self._settings, running)[0]),
@@ -585,6 +601,7 @@ class Node:
                 settings=self._settings,
                 paths=self._paths,
                 exclude=self._exclude,
+                readers=self._readers,
                 listen=self._settings.listen or HostPort("0.0.0.0", 0),  # noqa: S104 - to be reached
                 ports=None if self._settings.listen else PULL_PORTS,
                 on_ready=ready.set_result,

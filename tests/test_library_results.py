@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import megalfs
-from megalfs.library import listed
+from megalfs.library import listed, settings_with
 
 
 @pytest.fixture(autouse=True)
@@ -101,3 +101,32 @@ def test_wrong_arguments_raise_a_megalfs_error(tmp_path):
         megalfs.publish(tmp_path / "run", chunk_size=1 << 20)
     with pytest.raises(megalfs.MegalfsError, match="name too long"):
         megalfs.pull("x" * 400, share=False, discover=False)
+
+
+def test_an_oid_prints_as_its_digits(tmp_path: Path) -> None:
+    published = megalfs.publish(tmp_path / "run")
+    assert f"oid=Oid('{published.oid}')" in repr(published)
+
+
+def test_a_wrong_argument_names_the_function_that_was_called() -> None:
+    with pytest.raises(TypeError, match=r"^pull\(\) got an unexpected keyword argument 'output'"):
+        megalfs.pull("x", output="y")
+    with pytest.raises(TypeError, match=r"^hf_hub_download\(\) missing"):
+        megalfs.hf_hub_download("org/model")
+
+
+def test_a_rate_may_be_a_float() -> None:
+    assert settings_with(limit_down=200e6).limit_down == 200_000_000
+    for rate in (0.0, -1.0, float("inf"), float("nan")):
+        with pytest.raises(megalfs.ConfigError, match="limit_down"):
+            settings_with(limit_down=rate)
+
+
+def test_a_node_takes_readers(tmp_path: Path) -> None:
+    bob = {"root": tmp_path / "bob", "discover": False}
+    key = megalfs.publish(tmp_path / "run/w", name="w", root=bob["root"]).link.key
+    (tmp_path / "plan").write_text("plan")
+    with megalfs.Node(tmp_path / "plan", reader=key, listen="127.0.0.1:0", discover=False) as node:
+        with pytest.raises(megalfs.NotFoundError):
+            megalfs.pull(node.links[0], tmp_path / "got", root=tmp_path / "cy", discover=False, wait_peers=1)
+        megalfs.pull(node.links[0], tmp_path / "got", **bob)

@@ -52,9 +52,6 @@ def add_commands(commands: Commands) -> None:
         metavar="URL",
         help="also upload to s3://BUCKET/PREFIX, so that peers can pull without this node",
     )
-    add_many(
-        parser, "--reader", reader, "KEY", "only this key may read it from now on (all: make it public again)"
-    )
     parser.add_argument("-n", "--dry-run", action="store_true", help="only show what would be published")
 
 
@@ -66,6 +63,8 @@ def add_paths(parser: argparse.ArgumentParser, *, nargs: str) -> None:
     text = "with --name: serve a snapshot, so that PATH may be overwritten or deleted at once"
     parser.add_argument("--live", action="store_true", help=text)
     add_exclude(parser)
+    text = "only this key may read it from now on (all: make it public again)"
+    add_many(parser, "--reader", reader, "KEY", text)
 
 
 def add_exclude(parser: argparse.ArgumentParser) -> None:

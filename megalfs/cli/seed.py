@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.cli.arguments import readers
 from megalfs.cli.publish import publish_paths, record_of, show_link, unpublished_here
 from megalfs.cli.running import run_until_signal
 from megalfs.cli.ui import count_text, list_text, size_text
@@ -52,7 +53,14 @@ def seed_by_node(context: Context, store: Store, running: RunningNode, paths: Se
             ui.note("the node uses these trackers and limits for all its files, until it stops")
         show_others(context, store, paths)
 
-    publish_paths(context, paths, name=args.name, is_live=args.live, before_last_link=show_node)
+    publish_paths(
+        context,
+        paths,
+        name=args.name,
+        readers=readers(args.reader),
+        is_live=args.live,
+        before_last_link=show_node,
+    )
     if watched:
         run_until_signal(ui, lambda stop: watch(context, store, watched, stop))
     return 0

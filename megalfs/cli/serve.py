@@ -18,6 +18,7 @@ from megalfs.cli.arguments import (
     add_sharing,
     host_port,
     node_address,
+    readers,
     word,
 )
 from megalfs.cli.pipes import STDIN, with_stdin_saved
@@ -49,7 +50,7 @@ def add_commands(commands: Commands) -> None:
     _add_published(seed, nargs="+")
     add_sharing(seed, listen_help=listen_help)
     tracker = add_command(commands, "tracker", _tracker, "tell peers about each other; serves no files")
-    tracker.set_defaults(name=None, exclude=[], watch=False, live=False)
+    tracker.set_defaults(name=None, exclude=[], reader=[], watch=False, live=False)
     add_address(tracker, listen_help=listen_help)
     status = add_command(commands, "status", _status, "what is being pulled, and what the node here is doing")
     status.add_argument("--watch", action="store_true", help="again every second, until interrupted")
@@ -90,6 +91,8 @@ def _paths(context: Context) -> list[Path]:
     check_name(args.name, args.paths, is_live=args.live)
     if args.watch and (not args.paths or STDIN in args.paths):
         raise UsageError("--watch needs a file or a directory")
+    if readers(args.reader) is not None and not args.paths:
+        raise UsageError("--reader needs a PATH", hint="the setting allow_keys closes the whole node")
     return with_stdin_saved(context, args.paths)
 
 
@@ -120,6 +123,7 @@ def _prepare(context: Context) -> None:
 
     settings = context.settings()
     _begin_log(context, serves=False)
+    context.warn_of_unanswered(readers(context.args.reader) or ())
     allow_many_files()
     if megalfs_ext.kernels("sha256").default == "reference":
         context.ui.warn("files are hashed in Python, a thousand times slower: megalfs doctor shows the fix")
@@ -179,6 +183,7 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
                 progress=progress.add,
                 name=args.name,
                 exclude=args.exclude,
+                readers=readers(args.reader),
                 is_live=args.live,
                 services=[
                     *(_links(context) if has_links else git_services()),

@@ -219,13 +219,14 @@ async def run_node(
     progress: Callable[[int], None] | None = None,
     name: str | None = None,
     exclude: Sequence[str] = (),
+    readers: Sequence[NodeKey] | None = None,
     is_live: bool = False,
     on_start: Callable[[PeerNode], None] = lambda _: None,
 ) -> None:
     """Publishes `paths` and serves all published blobs until `stop` is set, then drains.
 
     Args:
-        progress, name, exclude, is_live: for `paths`, as in `publish_link`.
+        progress, name, exclude, readers, is_live: for `paths`, as in `publish_link`.
         ports: replaces the port of `listen`. The first free one is used, or any port if all are taken.
         opened: a listening socket to use instead of `listen`.
         on_start: called with the node as soon as it listens.
@@ -252,7 +253,7 @@ async def run_node(
             )
         if settings.discover and not tracker_only:
             node.neighbours.announce(listen.host, node.port)
-        publish = partial(publish_link, store, name=name, exclude=exclude, is_live=is_live)
+        publish = partial(publish_link, store, name=name, exclude=exclude, readers=readers, is_live=is_live)
         publishing = asyncio.create_task(_publish_all(node, paths, stop, progress, publish))
         if await _ends_before(stop, publishing):
             node.is_ready = True

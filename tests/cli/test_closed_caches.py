@@ -86,3 +86,12 @@ def test_verify_calls_an_unreadable_file_neither_good_nor_bad(
     assert (named.code, everything.code) == (3, 0)
     assert "may not read" in named.err
     assert "may not read" in everything.err or closed == "snapshot"
+
+
+def test_publish_leaves_out_lost_and_found_and_names_other_closed_folders(bob: Megalfs) -> None:
+    (volume := bob.directory / "volume").mkdir()
+    (volume / "weights").write_text("weights")
+    (volume / "lost+found").mkdir(mode=0)
+    assert "lost+found" in bob.ok("publish", volume).err
+    (volume / "mine").mkdir(mode=0)
+    assert "'mine' cannot be read" in bob.run("publish", volume).err

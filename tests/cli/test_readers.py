@@ -129,3 +129,15 @@ def test_publish_names_the_files_of_a_public_directory_that_stay_private(new_nod
     assert "open/LICENSE has the bytes of a private file" in owner.ok("publish", "open").err
     owner.ok("publish", "open", "--reader", "all")
     assert "private file" not in owner.ok("publish", "open").err
+
+
+def test_seed_takes_readers_with_and_without_a_running_node(new_node: New) -> None:
+    owner, reader, stranger = map(new_node, ("owner", "reader", "stranger"))
+    for name in ("first", "second"):
+        (owner.directory / name).write_text(name)
+    flags = "--reader", key_of(reader)
+    assert owner.run("node", "start", *flags).code == 2
+    server = owner.serve("seed", "first", *flags)
+    for link in (server.link, owner.ok("seed", "second", *flags).out.strip()):
+        reader.ok("pull", link)
+        assert stranger.run("pull", link, "--wait-peers", "1").code == 3

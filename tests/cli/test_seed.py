@@ -13,10 +13,12 @@ from nodes import place, running
 from processes import REPOSITORY, Megalfs, ask, free_port, wait_until
 
 from megalfs import Node
-from megalfs.config import load
+from megalfs.config import Settings, load
 from megalfs.engine.node.control import SeedOptions, hand_over
+from megalfs.engine.node.local_node import own_addresses
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.store.processes import RunningNode
+from megalfs.engine.store.root import Root
 
 New = Callable[[str], Megalfs]
 
@@ -116,3 +118,10 @@ def test_no_text_installs_megalfs_by_name() -> None:
         path for pattern in ("*.md", "docs/*.md", "megalfs/**/*.py") for path in REPOSITORY.glob(pattern)
     ]
     assert not [path.name for path in paths if by_name.search(path.read_text(encoding="utf-8"))]
+
+
+def test_printed_commands_name_the_port_of_files(tmp_path: Path) -> None:
+    root = Root.open(tmp_path / "root", create=True)
+    running = RunningNode(root.owner(), 7427, 9000, "10.0.0.1:7427", ("10.0.0.1:9000", "192.0.2.1:9000"))
+    found = list(map(str, own_addresses(root, Settings(), running)))
+    assert found == ["10.0.0.1:7427", "192.0.2.1:9000"], "the second address is reached at no other port"

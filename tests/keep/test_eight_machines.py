@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -76,7 +77,9 @@ def test_fleet_reports_a_silent_and_a_slow_machine(lan: Lan) -> None:
 
     def found() -> bool:
         said = head.run("megalfs fleet").out
-        return "gpu1  no report for" in said and "gpu2  m: 0.0 MB/s, the others get" in said
+        return "gpu1  no report for" in said and bool(
+            re.search(r"gpu2  m: [\d.]+ (Ki)?B/s, the others get", said)
+        )
 
     wait_until(found, "both are named", timeout_s=330)
     assert head.run("megalfs fleet").code == 9
@@ -84,4 +87,4 @@ def test_fleet_reports_a_silent_and_a_slow_machine(lan: Lan) -> None:
         browser = "chromium --headless --no-sandbox --disable-gpu --virtual-time-budget=3000 --dump-dom"
         page = head.ok(f"{browser} http://localhost:7427/").out
         assert "no report for" in page
-        assert "MB/s, the others get" in page
+        assert "B/s, the others get" in page

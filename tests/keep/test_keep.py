@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import shutil
 import signal
 import socket
@@ -16,6 +17,9 @@ import pytest
 from kept_models import HOLDER, READER, configure, leads_to, publish, versions, write_model
 from machines import CONFIGURATION, Lan, lan
 from processes import REPOSITORY, Done, Megalfs, ask, wait_until
+
+from megalfs.cli import keep
+from megalfs.cli.main import main
 
 __all__ = ["lan"]
 
@@ -257,3 +261,25 @@ def test_a_cluster_follows_a_name(lan: Lan) -> None:
     wait_until(lambda: versions(gpu1) == {second}, "the dropped job's version is removed")
     (gpu1.home / "stop").touch()
     assert reader.wait().code == 0, reader.err
+
+
+def test_keep_gives_a_hint_that_works_and_logs_its_progress(
+    new_node: Callable[[str], Megalfs], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    store, gpu = new_node("store"), new_node("gpu")
+    write_model(store.directory / "m", 0)
+    store.ok("publish", "m", "--name", "m")
+    peer = store.serve("node", "start", "--addr", "127.0.0.1:0").address
+    gpu.environ |= {"MEGALFS_PEERS": peer, "MEGALFS_LIMIT_DOWN": "10K"}
+    gpu.serve("node", "start", "--addr", "127.0.0.1:0")
+    refused = gpu.run("keep", "m")
+    assert refused.code == 10
+    assert "megalfs node reload" in refused.err
+    gpu.ok(*re.findall(r"if you trust that key: megalfs ([^;]+)", refused.err)[0].split())
+    monkeypatch.setattr(keep, "LINE_INTERVAL_S", 0.0)
+
+    def logs_progress() -> bool:
+        assert main(["--root", str(gpu.root), "keep", "m", "--wait", "6"], gpu.environ) == 5
+        return re.search(r"^megalfs: m +\d+% of", capsys.readouterr().err, re.MULTILINE) is not None
+
+    wait_until(logs_progress, "a line of progress")

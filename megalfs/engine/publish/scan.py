@@ -36,6 +36,7 @@ DEPTH_MAX = 64
 FAULTS_SHOWN_MAX = 20
 DOUBLED_BYTES_MIN = 1 << 20
 EXCLUDED = "excluded"
+_CLOSED = "not readable"
 _LEADS_NOWHERE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE})
 
 
@@ -80,10 +81,12 @@ class Scan(Struct, frozen=True):
         return list(map(escape_for_terminal, lines))
 
     def count_left_out(self) -> int:
-        """Counts files. This reads the directories that are left out."""
+        """Counts files. This reads the directories that are left out; an unreadable one counts as a file."""
         return sum(
-            sum(len(files) for _, _, files in os.walk(self.directory / name)) if name.endswith("/") else 1
-            for name in self.left_out
+            sum(len(files) for _, _, files in os.walk(self.directory / name))
+            if name.endswith("/") and why != _CLOSED
+            else 1
+            for name, why in self.left_out.items()
         )
 
 
@@ -169,7 +172,7 @@ class _Scanner(Struct):
         if os.access(entry, os.R_OK | os.X_OK, effective_ids=True):
             return not is_root(Path(entry))
         if name.rpartition("/")[2] == "lost+found":
-            self.result.left_out[f"{name}/"] = "not readable"
+            self.result.left_out[f"{name}/"] = _CLOSED
         else:
             self.bad_files.append(f"'{name}' cannot be read: permission denied")
         return False

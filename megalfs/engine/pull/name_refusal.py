@@ -60,9 +60,10 @@ def unaccepted(
     """
     key = offers[0].signed.key
     trusting = f"megalfs config set trusted_keys --add {key} && megalfs node reload"
+    owning = f"{owner_command(name, key)}; if it is in trusted_keys already: megalfs node reload"
     error = UnacceptedError(
         _text(name, [f"{each.signed.key} at {each.place}" for each in offers], owner),
-        hint=f"if you trust that key: {trusting if has_trusted else owner_command(name, key)}",
+        hint=f"if you trust that key: {trusting if has_trusted else owning}",
     )
     error.offers, error.owner = offers, owner
     return error

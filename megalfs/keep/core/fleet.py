@@ -14,6 +14,7 @@ from typing import Annotated, Literal, TypeAlias
 from msgspec import Meta, Struct, field, msgpack
 from msgspec.structs import replace
 
+from megalfs.engine.formats.sizes import size_text
 from megalfs.engine.protocol.health import Disk, Kept, Trouble
 from megalfs.engine.protocol.node_key import KEY_BYTES, NodeKey
 from megalfs.engine.protocol.places import network_of
@@ -300,7 +301,7 @@ def _slow(seen: list[SeenMachine]) -> list[FleetFinding]:
                 rates.setdefault(kept.name, {})[each.state.name] = kept.rate
     usual = {name: median(of.values()) for name, of in rates.items() if len(of) >= SLOW_COUNT_MIN}
     return [
-        FleetFinding("slow", node, name, f"{rate / 1e6:.1f} MB/s, the others get {others / 1e6:.1f} MB/s")
+        FleetFinding("slow", node, name, f"{size_text(rate)}/s, the others get {size_text(others)}/s")
         for name, others in usual.items()
         for node, rate in rates[name].items()
         if rate < SLOW_SHARE * others

@@ -280,3 +280,13 @@ def test_the_suffix_of_notepad_is_refused(run: Path) -> None:
     (run / ".megalfsignore.txt").write_text("keys")
     with pytest.raises(UsageError, match="but no"):
         scan(run)
+
+
+def test_a_folder_of_the_hubs_cache_is_reported_as_doubled(tmp_path: Path) -> None:
+    snapshot = fill(tmp_path / "model", "blobs/0a") / "snapshots/1b"
+    snapshot.mkdir(parents=True)
+    (tmp_path / "model/blobs/0a").write_bytes(bytes(1 << 20))
+    (snapshot / "weights").symlink_to("../../blobs/0a")
+    (warning,) = scan(tmp_path / "model").warnings()
+    assert f"twice the space; {snapshot} alone has each file once" in warning
+    assert not scan(snapshot).warnings()

@@ -72,7 +72,7 @@ def test_send_fails_if_the_receiver_cannot_write_to_stdout(new_node, fault) -> N
 def start_sending(new_node, path: Path, *more: str) -> tuple[Running, list[str]]:
     """A sender, and the arguments that receive from it."""
     flags = ["--tracker", f"http://{new_node('relay').serve('tracker').address}"]
-    sender = new_node("ann").start("send", path, *flags, *more)
+    sender = new_node("ann").start("send", path, *more, *flags)
     wait_until(lambda: "\n" in sender.out, "the code")
     return sender, ["receive", sender.out.strip(), *flags]
 
@@ -95,15 +95,16 @@ def test_the_sender_names_a_file_that_has_changed(new_node, tmp_path: Path) -> N
     assert "megalfs publish" not in sender.err
 
 
-def test_the_receiver_learns_that_its_code_is_used_up(new_node, tmp_path: Path) -> None:
+def test_a_refused_directory_leaves_the_code_valid(new_node, tmp_path: Path) -> None:
     for name in ("photos/new", "photos/old", "got/old"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(name)
     sender, receive = start_sending(new_node, tmp_path / "photos")
     hint = new_node("bob").run(*receive, "-o", tmp_path / "got").err.splitlines()[-1]
-    assert sender.wait().code == 5
     assert "--force" in hint
-    assert "a new code" in hint
+    assert not (tmp_path / "got/new").exists()
+    new_node("cy").ok(*receive, "-o", tmp_path / "got", "--force")
+    assert sender.wait().code == 0
 
 
 def test_a_closed_terminal_leaves_no_copy_of_stdin(new_node, tmp_path: Path) -> None:
@@ -150,3 +151,18 @@ def test_an_interrupted_receiver_names_its_part_file(new_node, tmp_path: Path) -
     [part] = tmp_path.glob("*.megalfs-part")
     assert done.code == 130
     assert str(part) in done.err
+
+
+def test_several_paths_arrive_in_one_directory(new_node, tmp_path: Path) -> None:
+    names = ["m-1.gguf", "m-2.gguf", "notes/a.txt"]
+    for name in (*names, "notes/b.log", "other/m-1.gguf"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+    first, more = tmp_path / names[0], [tmp_path / names[1], tmp_path / "notes", "--exclude", "*.log"]
+    sender, receive = start_sending(new_node, first, *more)
+    new_node("bob").ok(*receive, "-o", got := tmp_path / "got")
+    found = {str(each.relative_to(got)): each.read_text() for each in got.rglob("*") if each.is_file()}
+    assert found == {name: name for name in names}
+    assert sender.wait().code == 0
+    twice = new_node("cy").run("send", first, tmp_path / "other/m-1.gguf", *receive[2:])
+    assert "several PATHs are named" in twice.err

@@ -197,6 +197,7 @@ class Origin:
         self._renewals = 0  # since the last successful response
         # The target of the last redirect, and the headers for it.
         self._goal: tuple[str, dict[str, str]] | None = None
+        self._failed_goals: set[str] = set()  # shared with twins, so that only one asks for an expired URL
         self._connection: HttpConnection | None = None
         self._read_bytes = READ_BYTES_FIRST  # follows the speed of the connection
         self._etags: list[str] = []  # the first one that the server sent
@@ -218,7 +219,7 @@ class Origin:
             may_pause=self._may_pause,
             share=self.share,
         )
-        twin._goal = self._goal
+        twin._goal, twin._failed_goals = self._goal, self._failed_goals
         if self._is_one_version:
             twin._etags, twin._is_one_version = self._etags, True
         return twin
@@ -444,9 +445,11 @@ class Origin:
         """Sends the request to the last redirect's target. If that fails, falls back to the original URL."""
         if self._goal is not None:
             goal, self._goal = self._goal, None
-            response = self._walk(*goal, headers)
-            if response.status < 400 or response.status in {416, 429, 503}:  # a new URL would fare no better
-                return response
+            if goal[0] not in self._failed_goals:
+                response = self._walk(*goal, headers)
+                if response.status < 400 or response.status in {416, 429, 503}:  # a new URL is no better
+                    return response
+                self._failed_goals.add(goal[0])
             self.close()
         response = self._walk(signed(self._at), self._headers, headers)
         while response.status in EXPIRED and self._link.renew is not None and self._renewals < RENEWALS_MAX:
@@ -477,6 +480,8 @@ class Origin:
             self.readers = tuple(response.headers.get(READERS_HEADER, "").split())
             if response.status not in {301, 302, 303, 307, 308} or self._private is not None:
                 self._goal = None if url == self._at or response.status >= 400 else (url, own)
+                if self._goal is not None:
+                    self._failed_goals.discard(url)
                 return response
             url, own = follow(url, response.headers.get("Location", ""), own)
             self._connection.skip_body()
