@@ -278,7 +278,8 @@ def single(model: Path, options: argparse.Namespace) -> str:
 def many(model: Path, options: argparse.Namespace) -> str:
     """The table of many machines that start together."""
     for number in range(FILES):
-        make_model(model / f"model-{number + 1}.safetensors", options.mib // FILES, seed=number)
+        mib = options.mib // FILES
+        make_model(model / f"model-{number + 1}.safetensors", mib, seed=number, skip_mib=number * mib)
     rows = []
     for count in options.machines:
         for name, has_nodes in (("hf download", False), ("through megalfs", True)):

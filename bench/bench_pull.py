@@ -110,6 +110,7 @@ class Megalfs:
         self.env = {
             **os.environ,
             "PYTHONPATH": str(REPOSITORY),
+            "PYTHONSAFEPATH": "1",
             "PYTHONPYCACHEPREFIX": str(directory / "bytecode"),
             "MEGALFS_DURABLE": "false",
             "NO_PROXY": "*",
@@ -142,11 +143,11 @@ class Megalfs:
             self.oids.append(record["oid"])
         self.processes.append(process)
 
-    def contenders(self) -> list[Contender]:
+    def contenders(self, name: str = "megalfs") -> list[Contender]:
         """Both proofs, from one seeder and from three."""
         return [
             Contender(
-                f"megalfs, {proof}, {seeders} seeder{'s' if seeders > 1 else ''}",
+                f"{name}, {proof}, {seeders} seeder{'s' if seeders > 1 else ''}",
                 partial(self.pull, seeders=seeders, is_trusted=proof == "trusted key"),
             )
             for seeders in (1, 3)
@@ -184,6 +185,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--congestion", default="reno", help="of everybody, as root; empty: the system's")
     parser.add_argument("--durable", action="store_true", help="wait until each file is on the disk")
+    parser.add_argument(
+        "--release", type=Path, metavar="DIR", help="also a built checkout of another version"
+    )
     args = parser.parse_args()
     if args.congestion:
         enter_namespace(args.congestion)
@@ -191,18 +195,27 @@ def main() -> None:
         directory = Path(name)
         model = make_model(directory / "served" / "model.safetensors", args.size_mib)
         small = make_small(directory / "served" / "small.bin")
-        ours = Megalfs(
-            directory, model, small, seeders=3, environ={"MEGALFS_DURABLE": str(args.durable).lower()}
-        )
+        checkouts = {"megalfs": REPOSITORY} | ({"release": args.release.resolve()} if args.release else {})
+        versions = {
+            label: Megalfs(
+                directory / label,
+                model,
+                small,
+                seeders=3,
+                environ={"MEGALFS_DURABLE": str(args.durable).lower(), "PYTHONPATH": str(checkout)},
+            )
+            for label, checkout in checkouts.items()
+        }
         others = list(rivals(directory, model))
         try:
-            contenders = [
-                rival_contender(rival, durable=args.durable) for rival in others
-            ] + ours.contenders()
+            contenders = [rival_contender(rival, durable=args.durable) for rival in others]
+            contenders += [each for label, version in versions.items() for each in version.contenders(label)]
             run_rounds(contenders, directory / "out.bin", args.rounds, size=model.stat().st_size)
+            ours = versions["megalfs"]
             waits = [ours.pull(directory / "out.bin", seeders=1, is_small=True) for _ in range(5)]
         finally:
-            ours.close()
+            for version in versions.values():
+                version.close()
             for rival in others:
                 rival.close()
         print(machine())

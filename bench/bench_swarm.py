@@ -53,6 +53,7 @@ PORT = 7427
 CHUNKS = ", chunks of "
 BASE_NAME = "before.safetensors"
 AS_IT_IS = ", weights as they are"
+RELEASE = "megalfs, release"
 SCENARIOS = ("equal", "slow", "kill", "late", "leave", "origin", "racks", "thin", "tuned")
 WITH_RIVALS = ("equal", "thin")
 THIN, THIN_SEEDER = 5, 5
@@ -111,12 +112,15 @@ def wait_for(check: Callable[[], bool], what: str, timeout_s: float) -> None:
 class Megalfs:
     """One megalfs seeder and its pullers."""
 
-    def __init__(self, name: str, network: Network, directory: Path, model: Path, scenario: str) -> None:
-        self.name = name
+    def __init__(
+        self, name: str, network: Network, directory: Path, model: Path, scenario: str, checkout: Path
+    ) -> None:
+        self.name, self.checkout = name, checkout
         self.network, self.directory, self.model, self.scenario = network, directory, model, scenario
         self.env = {
             **os.environ,
-            "PYTHONPATH": str(REPOSITORY),
+            "PYTHONPATH": str(checkout),
+            "PYTHONSAFEPATH": "1",
             "MEGALFS_DURABLE": "false",
             "NO_PROXY": "*",
             "OPENBLAS_NUM_THREADS": "1",
@@ -157,7 +161,7 @@ class Megalfs:
         host = self.network.hosts[index]
         argv = [
             sys.executable,
-            str(REPOSITORY / "bench" / "swarm_client.py"),
+            str(self.checkout / "bench" / "swarm_client.py"),
             str(self.directory / f"r{index}"),
             str(self.out(index)),
             f"{host.address}:{PORT}",
@@ -521,6 +525,9 @@ def main() -> None:
     parser.add_argument("--chunk-sizes", default="", help="of megalfs, such as ,128K: the default, then 128K")
     parser.add_argument("--rivals", default="libtorrent,aria2")
     parser.add_argument("--as-it-is", action="store_true", help="also without encoding weights")
+    parser.add_argument(
+        "--release", type=Path, metavar="DIR", help="also a built checkout of another version"
+    )
     parser.add_argument("--congestion", default="reno", help="TCP congestion control of everybody")
     args = parser.parse_args()
     if args.files and {"origin", "tuned"} & set(args.scenario):
@@ -533,13 +540,15 @@ def main() -> None:
     ours = ["megalfs" + (f"{CHUNKS}{size}" if size else "") for size in args.chunk_sizes.split(",")]
     if args.as_it_is:
         ours.append(f"megalfs{AS_IT_IS}")
+    if args.release:
+        ours.append(RELEASE)
     runs: list[Run] = []
     with tempfile.TemporaryDirectory(prefix="megalfs-swarm-") as name:
         if args.files:
             model = make_data_set(Path(name) / "data", args.files, args.size_mib << 20)
         else:
             base = make_model(Path(name) / BASE_NAME, args.size_mib, deviation=DEVIATION)
-            model = tuned(Path(name) / "model.safetensors", base, NOISE)
+            model = tuned(Path(name) / "model.safetensors", base, NOISE if "tuned" in args.scenario else 0)
         for round_index in range(args.rounds):
             for scenario in args.scenario:
                 bound = bound_of(scenario, args.nodes, args.mbit, size_of(model))
@@ -606,6 +615,7 @@ def play(
             return None
     directory.mkdir()
     touch_free_memory(directory, args.nodes * size_of(model))
+    checkout = args.release.resolve() if client_name == RELEASE else REPOSITORY
     racks = 2 if scenario == "racks" else 1
     thin = args.mbit if racks == 2 else None
     with Network(
@@ -618,7 +628,7 @@ def play(
             for host in network.hosts[1:]:
                 host.shape(args.mbit, up_mbit=args.mbit / THIN)
         client = (
-            Megalfs(client_name, network, directory, model, scenario)
+            Megalfs(client_name, network, directory, model, scenario, checkout)
             if client_name.startswith("megalfs")
             else Rival(client_name, network, directory, model)
         )

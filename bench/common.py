@@ -18,10 +18,16 @@ import numpy as np
 __all__ = ["free_port", "machine", "make_model", "resident_memory", "table", "touch_free_memory", "tuned"]
 
 
+REAL_WEIGHTS = os.environ.get("BENCH_WEIGHTS", "")  # a safetensors file in bf16
+
+
 def make_model(
-    path: Path, size_mib: int, *, seed: int = 1, tensors: int = 64, deviation: float = 0.02
+    path: Path, size_mib: int, *, seed: int = 1, tensors: int = 64, deviation: float = 0.02, skip_mib: int = 0
 ) -> Path:
-    """Writes a safetensors file of bf16-like noise of about `size_mib` MiB; the same bytes for the same seed."""
+    """Writes a safetensors file of about `size_mib` MiB in bf16: noise, which is the same for the same seed.
+
+    With BENCH_WEIGHTS, it has the numbers of that file from `skip_mib` on.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     each = (size_mib * 2**20 - 2**16) // tensors // 2 * 2
     header: dict[str, object] = {}
@@ -36,10 +42,20 @@ def make_model(
     rng = np.random.default_rng(seed)
     with path.open("wb") as file:
         file.write(struct.pack("<Q", len(encoded)) + encoded)
-        for _ in range(tensors):
+        if REAL_WEIGHTS:
+            file.write(_real_weights(skip_mib << 20, tensors * each))
+        for _ in range(0 if REAL_WEIGHTS else tensors):
             weights = rng.normal(0, deviation, each // 2).astype(np.float32)
             file.write((weights.view(np.uint32) >> 16).astype(np.uint16).tobytes())
     return path
+
+
+def _real_weights(skip: int, size: int) -> bytes:
+    with Path(REAL_WEIGHTS).open("rb") as file:
+        file.seek(8 + int.from_bytes(file.read(8), "little") + skip)
+        if len(numbers := file.read(size)) < size:
+            raise SystemExit("BENCH_WEIGHTS is too short for this benchmark")
+    return numbers
 
 
 def tuned(path: Path, before: Path, noise: float) -> Path:
@@ -144,7 +160,7 @@ def machine() -> str:
     control = congestion.read_text().strip() if congestion.exists() else "?"
     return (
         f"{os.cpu_count()} x {model}, {platform.system()} {platform.release()}, Python {platform.python_version()}, "
-        f"TCP {control}"
+        f"{'real weights, ' if REAL_WEIGHTS else ''}TCP {control}"
     )
 
 
