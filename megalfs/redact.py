@@ -9,15 +9,16 @@ import re
 LEFT_OUT = "..."
 PATH = "<path>"
 
-_URL = re.compile(r"\b(?:https?|wss?|socks\w*|s3)://\S*[^\s'\"<>()\[\],.:;]", re.IGNORECASE)
-_TOKEN = re.compile(r"(\bBearer |\bBasic |[?&]invite=)[\w.~+/=-]{16,}")
-_QUERY = re.compile(r"[?#]")
+# Every command imports this module, and few use it. So `re` compiles these at their first use.
+_URL = r"(?i)\b(?:https?|wss?|socks\w*|s3)://\S*[^\s'\"<>()\[\],.:;]"
+_AUTHORIZATION = r"(\bBearer |\bBasic |[?&]invite=)[\w.~+/=-]{16,}"
+_QUERY = r"[?#]"
 # The second form is a password with a slash or a question mark. It is told from a port by its letters.
-_LOGIN = re.compile(r"[^/?#]*@|[^/?#:\[]*:(?!\d*(?:[/?#]|\Z)).*@", re.DOTALL)
-_LONG_WORD = re.compile(r"(?<=[/=])[\w-]{20,}(?![^/])")
-_RANDOM = re.compile(r"[A-Za-z0-9]{20,}")
-_HASH = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
-_PATH = re.compile(r"(['\"]?)(?:\bfile://|(?<![\w/.}>)\]-])(?:~|\.{1,2})?)/[^\s/]")
+_LOGIN = r"(?s)[^/?#]*@|[^/?#:\[]*:(?!\d*(?:[/?#]|\Z)).*@"
+_LONG_WORD = r"(?<=[/=])[\w-]{20,}(?![^/])"
+_RANDOM = r"[A-Za-z0-9]{20,}"
+_HASH = r"[0-9a-f]{40}|[0-9a-f]{64}"
+_PATH = r"(['\"]?)(?:\bfile://|(?<![\w/.}>)\]-])(?:~|\.{1,2})?)/[^\s/]"
 
 
 def shown_url(url: str, *, is_strict: bool = False) -> str:
@@ -27,22 +28,24 @@ def shown_url(url: str, *, is_strict: bool = False) -> str:
         is_strict: also leave out every long word of the path, even a hash or a name, and all before any `@`.
     """
     scheme, mark, rest = url.partition("://") if "://" in url.partition("?")[0] else ("", "", url)
-    login = re.match(r"(?s).*@", rest) if is_strict and "@" in rest.partition("?")[0] else _LOGIN.match(rest)
+    login = (
+        re.match(r"(?s).*@", rest) if is_strict and "@" in rest.partition("?")[0] else re.match(_LOGIN, rest)
+    )
     if login is not None:
         rest = f"{LEFT_OUT}@{rest[login.end() :]}"
-    rest = _QUERY.split(rest, maxsplit=1)[0]
-    rest = _LONG_WORD.sub(lambda word: LEFT_OUT if is_strict or _is_key(word[0]) else word[0], rest)
+    rest = re.split(_QUERY, rest, maxsplit=1)[0]
+    rest = re.sub(_LONG_WORD, lambda word: LEFT_OUT if is_strict or _is_key(word[0]) else word[0], rest)
     return scheme + mark + rest
 
 
 def _is_key(word: str) -> bool:
     """Whether a word has a long run with digits, and is not the hash of a commit or a file."""
-    return not _HASH.fullmatch(word) and not all(run.isalpha() for run in _RANDOM.findall(word))
+    return not re.fullmatch(_HASH, word) and not all(run.isalpha() for run in re.findall(_RANDOM, word))
 
 
 def without_secrets(text: str) -> str:
     """The text with each URL as `shown_url` gives it, and without the tokens of headers and invitations."""
-    return _TOKEN.sub(rf"\1{LEFT_OUT}", _URL.sub(lambda url: shown_url(url[0]), text))
+    return re.sub(_AUTHORIZATION, rf"\1{LEFT_OUT}", re.sub(_URL, lambda url: shown_url(url[0]), text))
 
 
 def without_paths(text: str) -> str:
@@ -50,7 +53,7 @@ def without_paths(text: str) -> str:
 
     A path may contain spaces and quotes. So a quoted path reaches to the last such quote, and any other to the end.
     """
-    if (found := _PATH.search(text)) is None:
+    if (found := re.search(_PATH, text)) is None:
         return text
     quote = found[1]
     end = max(text.rfind(f"{quote}{after}", found.end()) for after in " :;,)") if quote else -1

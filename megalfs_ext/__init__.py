@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from megalfs_ext import reference, reference_differences, reference_weights
+from megalfs_ext import reference, reference_weights
 from megalfs_ext._buffers import view_of
 
 if TYPE_CHECKING:
@@ -383,6 +383,8 @@ def encode_difference(
     """
     if not _is_reference("weights", kernel):
         return _kernels.encode_difference(buffer, out, base, kernel)
+    from megalfs_ext import reference_differences
+
     encoded, uses_base = reference_differences.encode(buffer, base)
     _room_for(buffer, out)[: len(encoded)] = encoded
     return len(encoded), uses_base
@@ -405,6 +407,8 @@ def decode_weights(
             of `out` is then undefined.
     """
     if _is_reference("weights", kernel):
+        from megalfs_ext import reference_differences
+
         reference_weights.decode(encoded, out, base, reference_differences.decode_form)
     else:
         _kernels.decode_weights(encoded, out, base, kernel)

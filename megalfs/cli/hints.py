@@ -54,8 +54,8 @@ FLAG_SYNONYMS = {
 }
 # The lists among the settings that do for every command what a flag does for one.
 SETTING_OF_FLAG = {"--key": "trusted_keys", "--peer": "peers", "--tracker": "trackers", "--origin": "origins"}
-_FLAG = re.compile(r"(?<![\w-])(--[a-z][a-z-]+|-o)\b(?: ([A-Z][A-Z:]+\b|\S+:[^\s,;]+))?")
-_OTHER_COMMAND = re.compile(r"\b(?:megalfs|git|hf|pipx?|curl|systemctl|ulimit|seed|publish|rm) [^;]*")
+_FLAG = r"(?<![\w-])(--[a-z][a-z-]+|-o)\b(?: ([A-Z][A-Z:]+\b|\S+:[^\s,;]+))?"
+_OTHER_COMMAND = r"\b(?:megalfs|git|hf|pipx?|curl|systemctl|ulimit|seed|publish|rm) [^;]*"
 
 
 def for_command(word: str, parser: argparse.ArgumentParser, main: argparse.ArgumentParser) -> str:
@@ -96,7 +96,7 @@ def fitted(hint: str, parser: argparse.ArgumentParser) -> str:
 def _fitted_parts(hint: str, parser: argparse.ArgumentParser) -> Iterator[str]:
     flags = flags_of(parser)
     for part in hint.split("; "):
-        named = _FLAG.findall(_OTHER_COMMAND.sub("", part))
+        named = re.findall(_FLAG, re.sub(_OTHER_COMMAND, "", part))
         if not named or any(flag in flags for flag, _ in named):
             yield part
         elif parser.prog.endswith(" keep"):
