@@ -94,6 +94,11 @@ class ExcerptPull:
             self._ranges.close()
         return self._target
 
+    def check(self) -> None:
+        """Raises PolicyError if a file is in the way. Blocks."""
+        if not self._originals.may_replace(self._target) and not self._looks_equal():
+            raise in_the_way(self._target)
+
     def _make(self) -> None:
         store, target, excerpt = self._node.store, self._target, self._excerpt
         name = Oid(hashlib.sha256(excerpt.header).digest())  # it names the original, and the tensors
@@ -101,8 +106,7 @@ class ExcerptPull:
             self._ranges.tally.bytes_reused = excerpt.size
             remove_overtaken([(target, name)], store.root.owner())
             return
-        if not self._originals.may_replace(target) and not self._looks_equal():
-            raise in_the_way(target)
+        self.check()
         note_writing(store.root, target)
         tally = self._ranges.tally  # the search for the header has read more than the new file gets of it
         tally.bytes_reused = min(tally.bytes_reused, len(excerpt.header))

@@ -149,9 +149,12 @@ class HfPull:
         self._listing, self._target = listing, listing.target
 
     def check(self, conflicts: Conflicts, *, is_alone: bool) -> None:
-        """Reports the files that are in the way in the directory. The cache has a directory for each commit."""
+        """Reports the files that are in the way, in the directory or in the cache."""
         assert self._listing is not None
         if self._typed is None or (directory := self._directory) is None:
+            for file in () if self._options.force else self._listing.files:
+                self.stop.go_on()
+                conflicts.attempt(partial(self._check_cached, file))
             return
         follow_move(self._node.store, self._typed, is_download=is_folder(self._typed / NOTES))
         is_work_tree = _is_in_work_tree(directory)
@@ -170,6 +173,18 @@ class HfPull:
             check = partial(self._check_file, file, directory, jobs)
             conflicts.attempt(partial(among_other_pulls, directory / file.path, check))
         conflicts.check_targets(jobs)
+
+    def _check_cached(self, file: HfFile) -> None:
+        """Raises PolicyError for a file that its user has edited. Only its job hashes a large one."""
+        if file.fault() or file.is_xet_only:
+            return
+        if file.oid is None:
+            place = self._in_the_way(file)
+        elif (place := self._foreign_copy(file)) is not None:
+            may_be_right = self._node.store.oid_at(place) in {None, file.oid}
+            place = None if may_be_right and _size_of(place) == file.size else place
+        if place is not None:
+            raise self._refusal(file, place)
 
     def _check_file(self, file: HfFile, directory: Path, jobs: list[Job]) -> None:
         """Raises PolicyError for a conflict. A large file gets a job instead, which only serves the check."""

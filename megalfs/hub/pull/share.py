@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from megalfs.engine.disk.target import Directory, make_parent
+from megalfs.engine.disk.target import Directory, among_other_pulls, make_parent
 from megalfs.engine.formats import safetensors
 from megalfs.engine.formats.layout import Tensor
 from megalfs.engine.protocol.tally import Tally
@@ -81,10 +81,10 @@ class HfShare:
             if tensors := [tensor for tensor in shard.layout.tensors if is_chosen(tensor.name)]:
                 jobs.append(self._job(shard, tensors))
                 chosen[shard.file.path] = tensors
-            else:
-                shard.ranges.close()
-                if shard.file.fault() is None:
-                    self._drop(self._directory / shard.file.path)
+        for shard in (each for each in weights.shards if each.file.path not in chosen):
+            shard.ranges.close()
+            if shard.file.fault() is None:
+                self._drop(self._directory / shard.file.path)
         main = {shard.file for shard in weights.shards}
         if weights.index is not None:
             jobs.append(self._index_job(weights.index, chosen))
@@ -105,7 +105,7 @@ class HfShare:
         def set_oid(oid: Oid) -> None:
             job.wanted = replace(job.wanted, oid=oid)
 
-        job.pull = ExcerptPull(
+        job.pull = pull = ExcerptPull(
             self._node,
             shard.ranges,
             excerpt,
@@ -114,6 +114,7 @@ class HfShare:
             is_private=self._commit.is_restricted,
             named=set_oid,
         )
+        among_other_pulls(target, pull.check)
         return job
 
     def _drop(self, path: Path) -> None:

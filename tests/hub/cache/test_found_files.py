@@ -127,11 +127,23 @@ def test_a_pull_replaces_an_edited_small_file_only_by_force(
     tmp_path: Path, hub: StandInHub, snapshot: Path
 ) -> None:
     (snapshot / "config.json").write_bytes(b"edited")
-    with pytest.raises(PartialError, match=r"config\.json"):
+    with pytest.raises(PolicyError, match=r"config\.json"):
         pull(tmp_path, hub)
     assert (snapshot / "config.json").read_bytes() == b"edited"
     pull(tmp_path, hub, force=True)
     assert (snapshot / "config.json").read_bytes() == CONFIG
+
+
+def test_an_edited_cached_file_is_refused_before_the_weights_are_fetched(
+    tmp_path: Path, hub: StandInHub, snapshot: Path
+) -> None:
+    (snapshot / "model.safetensors").resolve().unlink()
+    (snapshot / "model.safetensors").unlink()
+    (snapshot / "config.json").write_bytes(b"edited")
+    before = state_of(snapshot.parents[1])
+    with pytest.raises(PolicyError):
+        pull(tmp_path, hub)
+    assert (state_of(snapshot.parents[1]), hub.bytes_sent) == (before, 0)
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
@@ -145,7 +157,8 @@ def test_a_pull_replaces_an_edited_large_file_only_by_force(
     )
     weights.chmod(0o644)
     weights.write_bytes(edited)
-    with pytest.raises(PartialError, match=r"model\.safetensors.*did not write it"):
+    refusal = PartialError if len(edited) == len(WEIGHTS) else PolicyError  # only its hash shows the edit
+    with pytest.raises(refusal, match=r"model\.safetensors.*did not write it"):
         pull(tmp_path, hub)
     assert (weights.read_bytes(), hub.bytes_sent) == (edited, 0)
     pull(tmp_path, hub, force=True)
@@ -221,7 +234,7 @@ def test_force_replaces_an_edited_small_file_that_was_moved(
 ) -> None:
     moved = move_and_link(snapshot / "config.json", tmp_path / "moved")
     moved.write_bytes(b"edited")
-    with pytest.raises(PartialError, match="did not write it"):
+    with pytest.raises(PolicyError, match="did not write it"):
         pull(tmp_path, hub)
     hub.refuses, hub.refusal, hub.refuses_below = 1, 403, "/acme/"
     with pytest.raises(NotAuthorisedError):
@@ -252,7 +265,7 @@ def test_a_found_file_stays_the_users_when_its_record_follows_a_symlink(
         with pytest.raises(PolicyError, match="before megalfs"):
             remove(store, oid, HUB_CLIENTS)
     moved.write_bytes(b"edited")
-    with pytest.raises(PartialError, match="did not write it"):
+    with pytest.raises(PolicyError, match="did not write it"):
         pull(tmp_path, hub)
     assert (snapshot / name).read_bytes() == b"edited"
 

@@ -22,7 +22,14 @@ from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.request import PullSummary
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
-from megalfs.errors import MegalfsError, OriginRefusedError, PartialError, TemporaryError, UsageError
+from megalfs.errors import (
+    MegalfsError,
+    OriginRefusedError,
+    PartialError,
+    PolicyError,
+    TemporaryError,
+    UsageError,
+)
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.core.values import HfRepo
 from megalfs.hub.pull.scheme import HfScheme
@@ -263,7 +270,10 @@ def test_an_edited_file_in_a_snapshot_is_replaced_only_by_force(
     else:
         shown.write_bytes(edited)
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
-    with pytest.raises(PartialError, match=f"'{name}' of acme/tiny.*did not write it") as refused:
+    needs_hash = is_same_size and name != "config.json"
+    with pytest.raises(
+        PartialError if needs_hash else PolicyError, match=f"'{name}' of acme/tiny.*did not write it"
+    ) as refused:
         pull(tmp_path / "root", "hf://acme/tiny", PullOptions(schemes=[HfScheme(access)]))
     assert "--force" in str(refused.value.hint)
     assert (shown.read_bytes(), hub.bytes_sent) == (edited, 0)

@@ -15,6 +15,7 @@ from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
 from megalfs.engine.api import run_pull
+from megalfs.engine.disk import copying
 from megalfs.engine.disk.foreign import SHARED_MARKER
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.publish import ingest
@@ -303,7 +304,7 @@ def test_the_source_of_a_local_copy_may_be_replaced(tmp_path, hub, monkeypatch, 
     pull(tmp_path, hub, dest=place)
     hub.add(NAME, {"new.bin": WEIGHTS})
     monkeypatch.setattr(link_file, "reflink", lambda *_: False)
-    owner = from_disk if step == "link_file" else link_file
+    owner = from_disk if step == "link_file" else copying
     before(monkeypatch, owner, step, lambda: put(place / "old.bin", WEIGHTS[::-1]))
     pull(tmp_path, hub, dest=place)
     assert ((place / "new.bin").read_bytes() == WEIGHTS, litter(place)) == (True, [])

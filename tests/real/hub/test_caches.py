@@ -173,7 +173,7 @@ def test_a_local_dir_is_kept_without_a_download(tmp_path: Path, upstream: StandI
         Megalfs(home, environ={f"MEGALFS_{name}": str(value) for name, value in settings.items()})
     ) as machine:
         machine.serve("node", "start", "--addr", "127.0.0.1:0")
-        assert (f"minilm ({copied})" in machine.ok("ls").out) == has_notes
+        assert (f"minilm ({copied}, private" in machine.ok("ls").out) == has_notes
         place = Path(machine.ok("keep", "hf://acme/minilm").out.strip())
         assert (place / "model.safetensors").read_bytes() == WEIGHTS
         assert machine.run("rm", copied / "model.safetensors").code == 10
