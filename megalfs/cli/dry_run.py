@@ -10,7 +10,7 @@ from megalfs.cli.ui import count_text, size_text
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.pull.options import scheme_of
 from megalfs.engine.pull.targets import check_no_code, describe, read_target
-from megalfs.errors import CancelledByUserError, MegalfsError
+from megalfs.errors import CancelledByUserError, MegalfsError, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 LIST_WAIT_S = 1.0  # for a source of a list of files, if no file of the user depends on it
 _KINDS = {
-    "link": "a link", "oid": "a SHA-256", "name": "a published name", "pointer": "a pointer file", "file": "a file",
+    "link": "a link", "oid": "a SHA-256", "name": "a name", "pointer": "a pointer file", "file": "a file",
     "directory": "a directory",
 }  # fmt: skip
 
@@ -46,7 +46,7 @@ def dry_run(context: Context, schemes: Sequence[Scheme], rehearse: Rehearse) -> 
             try:
                 rehearsed[targets] = rehearse(targets)
             except MegalfsError as error:
-                if args.delete or isinstance(error, CancelledByUserError):
+                if args.delete or isinstance(error, CancelledByUserError | UsageError):
                     raise
                 rehearsed[targets] = None
                 context.ui.warn(f"the pull would fail now: {error.line}")
@@ -56,7 +56,7 @@ def dry_run(context: Context, schemes: Sequence[Scheme], rehearse: Rehearse) -> 
         scheme = scheme_of(target, schemes)
         found = facts[target] if scheme is None else scheme.describe(target)
         may_list = scheme is None and _may_be_tree(target)
-        if may_list or (scheme is None and (args.include or args.exclude)):
+        if may_list or (scheme is None and (args.include or args.exclude or args.layers or args.experts)):
             found = found | _listing(attempt(target))
         if context.ui.is_json:
             context.ui.record({"target": target, **found})
@@ -80,7 +80,10 @@ def _may_be_tree(text: str) -> bool:
 def _listing(summary: PullSummary | None) -> dict[str, object]:
     if summary is None:
         return {}
-    return {"files": [{"path": os.path.relpath(file.path), "size": file.size} for file in summary.files]}
+    here = f"{Path.cwd()}/"
+    return {
+        "files": [{"path": str(file.path).removeprefix(here), "size": file.size} for file in summary.files]
+    }
 
 
 def _line(target: str, found: Mapping[str, Any], *, is_tree: bool) -> str:
@@ -97,7 +100,7 @@ def _line(target: str, found: Mapping[str, Any], *, is_tree: bool) -> str:
         parts.append(size_text(found["size"]))
     if found.get("oid") and found["oid"] not in target:
         parts.append(f"SHA-256 {found['oid']}")
-    if "held" in found and not is_tree:  # a machine may have the list without the files
+    if "held" in found and not is_tree:  # filters may have left files of a tree out
         parts.append("on this machine already" if found["held"] else "not on this machine")
     return f"{target}: {', '.join(parts)}"
 

@@ -135,6 +135,8 @@ def _run(context: Context, targets: Sequence[str]) -> RunResult[PullSummary]:
         for_output(context, store, _options(context, settings)) as options,
         ProgressBar(context.ui, "pull") as progress,
     ):
+        if args.dry_run:
+            progress.close()
 
         def show(summary: PullSummary) -> None:
             progress.close()

@@ -34,8 +34,9 @@ WAIT_SENDER_S = 15.0
 def add_commands(commands: Commands) -> None:
     """Adds `send` and `receive`."""
     send = add_command(commands, "send", _send, "give a file to one person; prints a short code")
-    text = "a file, a directory, or - for stdin; several arrive in one directory"
-    send.add_argument("paths", nargs="+", type=source_path, metavar="PATH", help=text)
+    send.add_argument("path", type=source_path, metavar="PATH", help="a file, a directory, or - for stdin")
+    text = "more files or directories; all then arrive in one directory"
+    send.add_argument("more", nargs="*", default=[], type=source_path, metavar="MORE", help=text)
     add_exclude(send)
     text = "where to listen (ports 7428-7447, then any)"
     send.add_argument("--listen", type=host_port, metavar="HOST:PORT", help=text)
@@ -125,12 +126,8 @@ def _hash(context: Context, store: Store) -> PublishedLink:
     from megalfs.engine.publish.publishing import PIPED, PublishedLink, link_of, publish_path, size_of
     from megalfs.engine.store.path_marks import mark_unpublished
 
-    paths, exclude, unpublished = (
-        [*dict.fromkeys(context.args.paths)],
-        context.args.exclude,
-        unpublished_here(context),
-    )
-    path = paths[0]
+    path, exclude, unpublished = context.args.path, context.args.exclude, unpublished_here(context)
+    paths = [*dict.fromkeys([path, *context.args.more])]
     if len(paths) > 1:
         path = _gathered(context, paths, store.root.path / PIPED)
     elif path == STDIN:
@@ -157,11 +154,8 @@ def _gathered(context: Context, paths: Sequence[Path], parent: Path) -> Path:
         raise UsageError("- must be the only PATH")
     if twice := [name for name, count in Counter(names).items() if count > 1]:
         raise UsageError(f"several PATHs are named {twice[0]!r}", hint="send the directory that has them all")
-    top, exclude, unpublished = (
-        parent / f"{len(paths)}-files",
-        context.args.exclude,
-        unpublished_here(context),
-    )
+    top = parent / f"{len(paths)}-files"
+    exclude, unpublished = context.args.exclude, unpublished_here(context)
     for name, path in zip(names, paths, strict=True):
         size_of(path, exclude, unpublished)  # refuses what a single PATH may not be
         files = {name: path}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -67,12 +68,26 @@ def test_a_dry_run_lists_the_chosen_files(megalfs: Megalfs, sources: dict[str, s
     assert "2 files, 195 KiB" in first
     assert [line.rpartition("/")[2].split()[-1] for line in files] == ["a.json", "c.safetensors"]
     assert not (megalfs.directory / "out").exists()
+    assert not megalfs.ok("--json", "pull", "-n", *sources[kind].split()).records[0].get("held")
+    assert not megalfs.ok("ls").out
+
+
+@pytest.mark.parametrize("options", ["--layers 0-1", "--experts 0-1 -n", "--delete -n"])
+@pytest.mark.parametrize("kind", ["link", "name"])
+def test_an_option_that_does_not_fit_is_refused(
+    megalfs: Megalfs, sources: dict[str, str], kind: str, options: str
+) -> None:
+    done = megalfs.run("pull", *f"{sources[kind]} {options}".split())
+    assert (done.code, options.split(maxsplit=1)[0] in done.err) == (2, True)
 
 
 def test_a_dry_run_without_a_source_ends_well(megalfs: Megalfs) -> None:
-    done = megalfs.ok("pull", "-n", f"megalfs:{'0' * 64},name=m,size=200,kind=tree", "--no-discover")
+    link = f"megalfs:{'0' * 64},name=m,size=200,kind=tree"
+    done = megalfs.ok("pull", "-n", link, "--no-discover")
     assert done.out.endswith(": a link\n"), "200 bytes are the size of the list"
     assert "the pull would fail now" in done.err
+    (found,) = megalfs.ok("--json", "pull", "-n", link, "--no-discover").records
+    assert found["held"] is False
 
 
 def test_filters_see_single_files_and_pointer_files(megalfs: Megalfs) -> None:
@@ -91,6 +106,13 @@ def test_filters_see_single_files_and_pointer_files(megalfs: Megalfs) -> None:
     assert megalfs.run("pull", links[1], "--exclude", "*.txt", "-o", "out/").code == 3
     megalfs.ok("pull", "tree", "--include", "sub/*.json")
     assert files_in(megalfs.directory / "tree") == {"sub/a.json": b"{}", "sub/b.txt": pointer.encode()}
+    (megalfs.directory / "tree/.gitattributes").write_text("*.txt filter=lfs\n")
+    for words in ("init -q", "add .gitattributes sub/b.txt"):  # in a work tree, patterns begin at its top
+        subprocess.run(
+            ["git", *words.split()], cwd=megalfs.directory / "tree", env=megalfs.environ, check=True
+        )
+    assert "1 B  tree/sub/b.txt" in megalfs.ok("pull", "-n", "tree/sub", "--include", "sub/b.txt").out
+    assert (megalfs.directory / "tree/sub/b.txt").read_text() == pointer
 
 
 @pytest.mark.parametrize(

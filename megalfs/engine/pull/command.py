@@ -381,6 +381,8 @@ class PullSet:
         store = self._node.store
         path = store.root.blob_path(wanted.oid)
         is_missing = store.at(path) is None
+        if self._options.is_dry and store.find(wanted.oid) is None:
+            path = self._lent_path(wanted.oid)
         if is_missing and store.holds(wanted.oid):  # a temporary root finds the trees of the real one
             await self._stop.run(self._keep_tree, wanted)
         elif is_missing:
@@ -392,6 +394,16 @@ class PullSet:
                 if not error.hint and any(map(_is_web_directory, pull.request.sources.origins)):
                     error.hint = "a web server has only a directory's files; name a peer that has their list"
                 raise
+
+    def _lent_path(self, oid: Oid) -> Path:
+        """A place for a dry run's tree. In the root, `ls` would show the tree as a directory that is missing."""
+        from tempfile import TemporaryDirectory
+
+        from megalfs.engine.publish.unpublishing import forget_files
+
+        path = Path(self._opened.enter_context(TemporaryDirectory(prefix="megalfs-"))).resolve() / str(oid)
+        self._opened.callback(forget_files, self._node.store, {path: oid})
+        return path
 
     async def _load_tree(self, wanted: Wanted, directory: Path) -> Tree:
         store = self._node.store

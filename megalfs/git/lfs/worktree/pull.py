@@ -63,7 +63,7 @@ async def pull_targets(
     options = replace(options, sources=options.sources | Sources(peers=tuple(nodes)))
     reach.name(options.sources.places)
     plan: WorkTreePull | None = None
-    if options.dest is None and not (options.is_dry or options.delete) and all(map(os.path.exists, targets)):
+    if options.dest is None and not options.delete and all(map(os.path.exists, targets)):
         from megalfs.git.lfs.worktree.worktree import WorkTreePull
 
         plan = await asyncio.to_thread(
@@ -76,6 +76,8 @@ async def pull_targets(
         with closing(_Selecting(Filter.of(include, exclude))) as selects:
             options = replace(options, selects=selects) if include or exclude else options
             return await run(targets, options, on_done=on_done)
+    if options.is_dry:
+        return await run(plan.targets, options, on_done=on_done)
 
     def done(summary: PullSummary) -> None:
         plan.settle(store, reasons)
