@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import time
 from collections.abc import Callable, Sequence
@@ -226,8 +227,9 @@ def show_link(context: Context, link: Link, *, name: str | None = None, origin: 
         name: a signed name. A pull by name gets the version that is current at that time.
         origin: a bucket that serves the files even while this node is down.
     """
-    ui = context.ui
-    if origin is None and context.settings().follows_members and (short := name or link.name):
+    ui, settings = context.ui, context.settings()
+    is_member = settings.follows_members and os.access(settings.cluster_secret, os.R_OK)
+    if origin is None and is_member and (short := name or link.name):
         ui.note(
             f"on a member of the cluster, type: megalfs pull {'-- ' * short.startswith('-')}{shlex.quote(short)}"
         )

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from nodes import keeper, place, publish, running, states, until, url
 from processes import Megalfs, wait_until
 
+from megalfs.cli.main import main
 from megalfs.engine.node.member_answers import MemberFiles, WantedOfMembers, _voucher
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.node.reload import apply
@@ -72,6 +73,22 @@ def test_init_and_join_keep_the_settings_and_can_be_repeated(new_node: NewNode) 
     assert [each.name for each in owners.all()] == ["chosen"]
     assert secret.read_text().strip() in first.out, "the earlier secret is not lost"
     assert Path(settings_of(gpu)["cluster_secret"]).read_text().strip() in TICKET
+
+
+def test_a_service_gets_the_settings_of_the_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("megalfs.config.SYSTEM_FILE", path := tmp_path / "etc" / "config.toml")
+    monkeypatch.setattr("megalfs.cli.cluster.SERVICE_USER", "no-such-user")
+    environ = {"HOME": str(tmp_path)}
+    (tmp_path / "ticket").write_text(TICKET)
+    assert main(["cluster", "join", "--system", str(tmp_path / "ticket")], environ) == 0
+    assert tomllib.loads(path.read_text())["cluster_secret"] == str(path.parent / "cluster-secret")
+    assert main(["cluster", "init", "--system"], environ) == 0
+    out, err = capsys.readouterr()
+    assert out == f"{TICKET}\n"
+    assert "no-such-user does not exist" in err
+    assert "systemctl restart megalfs" in err
 
 
 def test_a_bad_ticket_changes_nothing_and_is_not_shown(megalfs: Megalfs) -> None:

@@ -336,12 +336,13 @@ def link_of(store: Store, entry: PublishedPath, *, name: str | None, peers: tupl
     """The link of an entry; a name is signed and stored first. Members now find it by its file name."""
     from megalfs.engine.protocol.pathrules import name_fault
 
-    mark_published(store.root, entry.path, entry.oid, entry.kind)
     key = _sign_name(store, entry, name) if name is not None else None
     if name is not None and exists(directory_of(store.root, name)):
         from megalfs.engine.publish.live import prune
 
         prune(store, name)
+    else:  # a snapshot is found only by its name
+        mark_published(store.root, entry.path, entry.oid, entry.kind)
     # Use the name as typed: in a model cache, the symlink's target is named by its hash.
     shown = (name or Path(os.path.abspath(entry.path)).name).rpartition("/")[2]  # noqa: PTH100 - resolve() follows links
     return Link(

@@ -456,7 +456,8 @@ class _Asked:
         shown = escape_for_terminal(self._name)
         if self.unaccepted:
             offers, names = list(self.unaccepted.values()), self._names
-            return unaccepted(self._name, offers, names.owner, has_trusted=bool(names.sources.keys))
+            is_owned = bool(names.owner) or names.node.settings.follows_members
+            return unaccepted(self._name, offers, names.owner, is_owned=is_owned)
         if not (self._answered or self._errors):
             return NotFoundError(
                 f"no file, link, oid or known name: '{shown}'",

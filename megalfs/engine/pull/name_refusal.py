@@ -51,19 +51,18 @@ class ContestedError(PolicyError):
 
 
 def unaccepted(
-    name: str, offers: Sequence[Unaccepted], owner: NameOwner | None, *, has_trusted: bool
+    name: str, offers: Sequence[Unaccepted], owner: NameOwner | None, *, is_owned: bool
 ) -> PolicyError:
     """The refusal of some records.
 
     Args:
-        has_trusted: `trusted_keys` is set, so an owner would have no effect.
+        is_owned: owners decide this name. An entry in `trusted_keys` would override all owners.
     """
     key = offers[0].signed.key
     trusting = f"megalfs config set trusted_keys --add {key} && megalfs node reload"
-    owning = f"{owner_command(name, key)}; if it is in trusted_keys already: megalfs node reload"
     error = UnacceptedError(
         _text(name, [f"{each.signed.key} at {each.place}" for each in offers], owner),
-        hint=f"if you trust that key: {trusting if has_trusted else owning}",
+        hint=f"if you trust that key: {owner_command(name, key) if is_owned else trusting}",
     )
     error.offers, error.owner = offers, owner
     return error
