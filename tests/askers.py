@@ -2,58 +2,79 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from hashlib import sha256
-from pathlib import Path
+from http.client import HTTPConnection, HTTPSConnection
 
-from nodes import running
-from processes import ask
+from strangers import as_stranger
 
 from megalfs.engine.formats.hostport import HostPort
-from megalfs.engine.store.root import Root
+from megalfs.engine.net.peer.certificates import ALPN_HTTP, client_context
+from megalfs.engine.node.node import PeerNode
+from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.swarm.questions import Held, WantedBlob
 from megalfs.errors import NotFoundError
 
-NAMES = ("bob", "cat", "eve")  # no list names Eve
-EVERYONE = frozenset({*NAMES, "curl"})
-NOBODY = frozenset[str]()
+Names = frozenset[str]
+KEYS = {name: SigningKey(sha256(name.encode()).digest()) for name in ("bob", "cat", "eve")}
+EVERYONE = frozenset({*KEYS, "curl"})  # no list names Eve, and curl has no key
+NOBODY = Names()
+BOB, CAT = Names({"bob"}), Names({"cat"})
+ROUTES = ("{}/chunks", "{}/manifests", "{}/have", "{:.12}/manifests", "chunks/{}")
 
 
-class Askers:
-    """Three nodes with keys, and a client without one."""
+def key_of(name: str) -> str:
+    """The public key of an asker."""
+    return str(KEYS[name].public)
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self.keys = {
-            name: str(Root.open(directory / name, create=True).identity.create_key().public) for name in NAMES
-        }
 
-    def flags(self, *names: str) -> list[str]:
-        """`--reader` for each name; `all` stays as it is."""
-        return [word for name in names for word in ("--reader", self.keys.get(name, name))]
+def flags(*names: str) -> list[str]:
+    """`--reader` for each asker, or for `all`."""
+    return [word for name in names for word in ("--reader", name if name == "all" else key_of(name))]
 
-    def readers(self, address: str, blobs: Mapping[str, bytes]) -> dict[str, frozenset[str]]:
-        """For each label, the askers that are offered its bytes. `curl` downloads them."""
-        found = {label: set[str]() for label in blobs}
-        host, _, port = address.partition(":")
-        place = HostPort(host, int(port))
 
-        async def ask_as(name: str) -> None:
-            async with running(self._directory / name, durable=False) as node:
-                for label, content in blobs.items():
-                    wanted = WantedBlob(sha256(content).digest())
-                    with suppress(NotFoundError):
-                        while (await node.calls.ask(place, "offers", wanted, Held)).ready_s:
-                            pass  # the node is hashing a file, and has held its answer for a moment
-                        found[label].add(name)
+def readers(address: str, blobs: Mapping[str, bytes]) -> dict[str, Names]:
+    """For each label, the askers that can download its bytes."""
+    found = dict.fromkeys(blobs, NOBODY)
+    for name in EVERYONE:
+        with _connect(address, name) as connection:
+            for label, blob in blobs.items():
+                if _ask(connection, f"file/{sha256(blob).hexdigest()}") == blob:
+                    found[label] |= {name}
+    return found
 
-        async def ask_all() -> None:
-            await asyncio.wait_for(asyncio.gather(*map(ask_as, NAMES)), 60)
 
-        for label, content in blobs.items():  # first, so that the node notices changed files
-            if ask(address, f"/v1/file/{sha256(content).hexdigest()}").body == content:
-                found[label].add("curl")
-        asyncio.run(ask_all())
-        return {label: frozenset(names) for label, names in found.items()}
+def described(address: str, name: str, blobs: Mapping[str, bytes]) -> set[str]:
+    """The labels of which one asker gets anything in another way: in bulk, as a chunk, a manifest or an offer."""
+    found = set()
+
+    async def ask_for_offers(node: PeerNode) -> None:
+        for label, blob in blobs.items():
+            with suppress(NotFoundError):
+                wanted = WantedBlob(sha256(blob).digest())
+                if (await node.calls.ask(HostPort.parse(address), "offers", wanted, Held)).manifests:
+                    found.add(label)
+
+    if name in KEYS:
+        as_stranger(ask_for_offers, key=KEYS[name])
+    with _connect(address, name) as connection:
+        for label, blob in blobs.items():
+            answers = [_ask(connection, f"file/{route.format(sha256(blob).hexdigest())}") for route in ROUTES]
+            if any(answers) or blob in _ask(connection, "files", sha256(blob).digest()):
+                found.add(label)
+    return found
+
+
+def _connect(address: str, name: str) -> closing[HTTPConnection]:
+    if name not in KEYS:
+        return closing(HTTPConnection(address, timeout=30))
+    return closing(HTTPSConnection(address, timeout=30, context=client_context(KEYS[name], ALPN_HTTP)))
+
+
+def _ask(connection: HTTPConnection, path: str, body: bytes | None = None) -> bytes:
+    """The body of an answer with status 200."""
+    connection.request("POST" if body else "GET", f"/v1/{path}", body)
+    response = connection.getresponse()
+    answer = response.read()
+    return answer if response.status == 200 else b""

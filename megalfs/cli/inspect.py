@@ -77,6 +77,8 @@ def _info(context: Context) -> int:
         blobs, found = Targets(context, store).find(context.args.target)
         if found:
             facts = _model_facts(found, is_json=ui.is_json)
+            if store is not None:
+                facts |= _model_readers(store, context.settings(), found)
         else:
             assert store is not None
             facts = _blob_facts(store, context.settings(), blobs[0], is_json=ui.is_json)
@@ -106,6 +108,17 @@ def _model_facts(found: list[Selection], *, is_json: bool) -> dict[str, object]:
     }
 
 
+def _model_readers(store: Store, settings: Settings, found: list[Selection]) -> dict[str, object]:
+    """The readers of a model's large files, and their reasons."""
+    from megalfs.cli.readers import Readership
+
+    readers = Readership(store, settings)
+    readers.load(oids := {file.oid for each in found for file in each.files if file.oid is not None})
+    who = "; ".join(sorted({readers.who(oid, is_found=True) for oid in oids}))
+    why = sorted({text for oid in oids for text in readers.reasons(oid, is_found=True)})
+    return {"readable_by": who, "reasons": why} if oids else {}
+
+
 def _blob_facts(store: Store, settings: Settings, blob: Blob, *, is_json: bool) -> dict[str, object]:
     from datetime import UTC, datetime
 
@@ -114,12 +127,14 @@ def _blob_facts(store: Store, settings: Settings, blob: Blob, *, is_json: bool) 
     from megalfs.engine.pull.targets import link_of
     from megalfs.engine.store.holdings import tree_of
 
-    facts = blob_row(blob, names_by_oid(store).get(str(blob.oid), []), Readership(store, settings))
+    readers = Readership(store, settings)
+    facts = blob_row(blob, names_by_oid(store).get(str(blob.oid), []), readers)
     manifest = _manifest(store, blob)
     facts["link"] = str(link_of(store, blob))
     tree = tree_of(store, blob)
     if tree is not None:
         facts |= {
+            "other_readers": readers.exceptions(blob.oid),
             "files": len(tree.entries),
             "bytes": tree.total_size,
             "directories": list(map(str, blob.directories)),

@@ -87,7 +87,7 @@ def _lines(store: Store, models: list[Model], readers: Readership) -> Iterator[s
     for held in _without_model_files(store, found, models, set[Path]().union(*downloads.values()), names):
         tags = [f"named {name}" for name in names.get(str(held.oid), [])]
         tags += sorted({f"kept as {typed_name(each.name)}" for each in versions if each.oid == str(held.oid)})
-        tags += readers.tags([held.oid]) or (readers.tags_below(held.oid) if held.is_directory else [])
+        tags += readers.tags_of_tree(held.oid) if held.is_directory else readers.tags([held.oid])
         yield _line(held, tags, is_served=is_served)
 
 

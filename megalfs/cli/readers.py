@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import cached_property
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from megalfs.cli.ui import count_text
@@ -15,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from megalfs.config import Settings
+    from megalfs.engine.chunk.tree import TreeEntry
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.store.blobs import Store
 
@@ -109,15 +109,34 @@ class Readership:
             self.who(private[0], is_found=is_found),
             "; ".join(self.reasons(private[0], is_found=is_found)),
         )
-        return ["private" if len(private) == len(oids) else "partly private", f"for {who}: {why}"]
+        lists = {self._others(self.keys(oid, is_found=is_found)) for oid in private}
+        tags = ["private" if len(private) == len(oids) else "partly private", f"for {who}: {why}"]
+        return tags + ["some files have other readers"] * (len(lists) > 1)
 
-    def tags_below(self, tree: Oid) -> list[str]:
-        """As `tags`, for a public directory, which may have private files."""
-        if not self._has_private or (blob := self._store.find(tree)) is None:
+    def tags_of_tree(self, tree: Oid) -> list[str]:
+        """As `tags`, for a directory and its files."""
+        return self.tags([tree, *(entries[0].oid for entries in self._differing(tree))])
+
+    def exceptions(self, tree: Oid) -> list[str]:
+        """Describes the files of a directory that have other readers than its list."""
+        return [
+            f"{first.path}{f' and {len(more)} more' if more else ''}: {self.who(first.oid)}"
+            for first, *more in self._differing(tree)
+        ]
+
+    def _differing(self, tree: Oid) -> list[list[TreeEntry]]:
+        """The recorded files of a tree that have other readers than the tree, grouped by these."""
+        blob = self._store.find(tree) if self._has_private else None
+        if blob is None or (listed := tree_of(self._store, blob)) is None:
             return []
-        listed = tree_of(self._store, blob)
-        found = self._store.access.audiences((each.oid for each in listed.entries) if listed else ())
-        return self.tags([tree, *islice((oid for oid, keys in found.items() if keys is not EVERYONE), 1)])
+        found = self._store.access.audiences((each.oid for each in listed.entries), self._allow_keys)
+        groups: dict[Readers, list[TreeEntry]] = {}
+        for entry in (each for each in listed.entries if each.oid in found):
+            groups.setdefault(self._others(found[entry.oid]), []).append(entry)
+        return [entries for keys, entries in groups.items() if keys != self._others(self.keys(tree))]
+
+    def _others(self, keys: Readers) -> Readers:
+        return keys and keys - {self._own}
 
     @cached_property
     def _has_private(self) -> bool:

@@ -16,6 +16,7 @@ from megalfs.engine.store.reasons import (
     File,
     Presence,
     Readers,
+    Reason,
     Reasons,
     audience,
     common,
@@ -23,12 +24,13 @@ from megalfs.engine.store.reasons import (
 from megalfs.errors import MegalfsError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
     from pathlib import Path
 
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.net.peer.cluster import Cluster
     from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.index import Blob
 
 _key_of = lru_cache(maxsize=4096)(NodeKey.parse)
 
@@ -79,6 +81,16 @@ class NodeAccess:
         return any(
             file.presence is not Presence.GONE for file in self._store.access.files([oid]).get(oid, ())
         )
+
+    def paths_for(self, key: NodeKey | None, blob: Blob) -> Iterator[Path]:
+        """The directories and files of a blob that would admit a key by themselves. A public blob may have others."""
+        lists = self._store.access.lists(self._allowed())
+        of_tree = frozenset[Reason]().union(*(place.reasons for place in blob.places))
+        files = [(each, of_tree) for each in blob.directories] or [(x.path, x.reasons) for x in blob.places]
+        for path, reasons in files:
+            keys = audience([File(str(path), reasons)], lists)
+            if keys is EVERYONE or str(key) in keys:
+                yield path
 
     def knowable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
         """As `readable`, for names and announcements. These may concern blobs that were never here."""

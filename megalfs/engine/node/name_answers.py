@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from functools import partial
+from pathlib import Path
 
 from megalfs.config import Settings
 from megalfs.engine.net.peer.cluster import Cluster
@@ -15,6 +16,8 @@ from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.holdings import is_published_here
+from megalfs.engine.store.index import Blob
 from megalfs.engine.store.name_owners import NameOwners
 from megalfs.engine.store.naming import is_published
 from megalfs.engine.store.path_marks import pulled_at
@@ -101,7 +104,7 @@ class NameAnswers:
     def meaning_of(self, digits: str, asker: NodeKey | None) -> Meant:
         """Returns the blob whose oid starts with `digits`, and its local file name. Blocks.
 
-        The name that a pull gave a file is private: other nodes than ours get the oid instead.
+        Other nodes than ours learn only a name that was published for them, and otherwise get the oid as the name.
 
         Raises:
             NotFoundError: no blob that `asker` may read matches, or several do.
@@ -112,12 +115,20 @@ class NameAnswers:
         blob = self._store.find(found[0]) if len(found) == 1 else None
         if blob is None:
             raise NotFoundError(f"{len(found) or 'no'} blobs begin with {digits} here")
-        paths = [*blob.directories, *(place.path for place in blob.places)]
+        paths: Iterable[Path] = [*blob.directories, *(place.path for place in blob.places)]
         if asker != self._own_key and not self._cluster.has(asker):
-            paths = [path for path in paths if pulled_at(self._store.root, path) != blob.oid]
-        name = paths[0].name if paths else str(blob.oid)
+            paths = (path for path in self._access.paths_for(asker, blob) if self._is_published(path, blob))
+        name = next((path.name for path in paths), str(blob.oid))
         kind = "tree" if blob.directories else "blob"
         return Meant(str(blob.oid), name, kind, total_size(self._store, blob.oid, kind))
+
+    def _is_published(self, path: Path, blob: Blob) -> bool:
+        """Whether a path, or a directory above it, was published here, and none of them was pulled."""
+        store, trees = self._store, self._store.index.directories()
+        holders = {path: blob.oid} | {each: trees[each] for each in path.parents if each in trees}
+        if any(pulled_at(store.root, each) == oid for each, oid in holders.items()):
+            return False
+        return any(is_published_here(store, oid) for oid in holders.values())
 
     async def _names(self, asker: Asker, wanted: WantedName) -> Records:
         keys = {NodeKey(key) for key in wanted.keys}

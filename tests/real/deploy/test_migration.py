@@ -11,7 +11,7 @@ from random import Random
 from textwrap import dedent
 
 import pytest
-from askers import EVERYONE, NOBODY, Askers
+from askers import BOB, CAT, EVERYONE, NOBODY, flags, readers
 from helpers_lfs import Person, requires_git_lfs
 from helpers_store import end, start
 from last_version import release
@@ -21,7 +21,6 @@ from stand_in_hub import READER, StandInHub
 __all__ = ["release"]
 
 NODE = ("node", "start", "--addr", "127.0.0.1:0")
-BOB, CAT = frozenset({"bob"}), frozenset({"cat"})
 PATHS = {
     "open/small": EVERYONE,
     "open/large": EVERYONE,
@@ -48,18 +47,17 @@ class Host:
         self.old = Person(directory / "ann", {"PYTHONPATH": str(release)})
         self.new = Person(directory / "ann")
         self.new.started = self.old.started
-        self.askers = Askers(directory)
 
     def publish_paths(self) -> None:
         write(self.old.directory, *PATHS)
         self.old.ok("publish", "open")
-        self.old.ok("publish", "vault", *self.askers.flags("bob"))
-        self.old.ok("publish", "single", *self.askers.flags("cat"))
+        self.old.ok("publish", "vault", *flags("bob"))
+        self.old.ok("publish", "single", *flags("cat"))
 
     def readers(self, version: Megalfs, *labels: str) -> dict[str, frozenset[str]]:
         node = version.serve(*NODE)
         try:
-            return self.askers.readers(node.address, blobs(*labels))
+            return readers(node.address, blobs(*labels))
         finally:
             node.stop()
 
@@ -73,7 +71,7 @@ def host(release: Path, tmp_path: Path) -> Iterator[Host]:
 
 @requires_git_lfs
 def test_every_kind_of_file_keeps_its_readers(host: Host, tmp_path: Path) -> None:
-    old, new, askers = host.old, host.new, host.askers
+    old, new = host.old, host.new
     host.publish_paths()
     with StandInHub().running() as hub:
         for name in ("gated", "free"):
@@ -86,7 +84,7 @@ def test_every_kind_of_file_keeps_its_readers(host: Host, tmp_path: Path) -> Non
     source.started = old.started
     write(source.directory, "copy")
     key = old.ok("auth", "show", "-q").out.strip()
-    link = source.ok("publish", "copy", "--reader", key, *askers.flags("cat")).out.strip()
+    link = source.ok("publish", "copy", "--reader", key, *flags("cat")).out.strip()
     old.ok("pull", link, "--peer", source.serve(*NODE).address)
 
     old.git("init", "-q", work := old.directory / "work")
@@ -99,14 +97,14 @@ def test_every_kind_of_file_keeps_its_readers(host: Host, tmp_path: Path) -> Non
         work,
         "--reader",
         source.ok("auth", "show", "-q").out.strip(),
-        *askers.flags("bob"),
+        *flags("bob"),
     )
     node = old.serve(*NODE)
     source.git(
         "clone", f"p2p://{key}/work.git?addr=127.0.0.1:{node.ready['link_port']}"
     )  # it takes the file in
     expected = PATHS | {"gated.bin": NOBODY, "free.bin": EVERYONE, "copy": CAT, "repo.bin": BOB}
-    assert askers.readers(node.address, blobs(*expected)) == expected
+    assert readers(node.address, blobs(*expected)) == expected
     node.stop()
 
     assert "was public" not in new.ok("ls").err
@@ -122,7 +120,7 @@ def test_a_public_file_below_a_private_path_is_closed_and_named(host: Host) -> N
     write(host.old.directory, "open/moved", "vault/small")
     host.old.ok("publish", "open")
     (host.old.directory / "open/moved").rename(host.old.directory / "vault/moved")
-    host.old.ok("publish", "vault", *host.askers.flags("bob"))
+    host.old.ok("publish", "vault", *flags("bob"))
     assert host.readers(host.old, "open/moved") == {"open/moved": EVERYONE}
     assert "vault/moved was public" in host.new.ok("ls").err
     assert "was public" not in host.new.ok("ls").err
@@ -135,7 +133,7 @@ def test_the_two_versions_never_use_a_root_together(host: Host) -> None:
     node = old.serve(*NODE)
     for command in (("ls",), ("publish", "open"), ("repo", "list"), (*NODE, "--listen", "127.0.0.1:0")):
         assert new.run(*command).code == 8, command
-    assert host.askers.readers(node.address, blobs(*PATHS)) == PATHS
+    assert readers(node.address, blobs(*PATHS)) == PATHS
     old.ok("ls")
     new.ok("node", "stop")
     node.wait()
@@ -146,7 +144,7 @@ def test_the_two_versions_never_use_a_root_together(host: Host) -> None:
         assert (refused.code != 0, "version 2" in refused.err) == (True, True), refused.err
     node = new.serve(*NODE)
     assert new.run("repair", "--downgrade").code == 8
-    assert host.askers.readers(node.address, blobs(*PATHS)) == PATHS
+    assert readers(node.address, blobs(*PATHS)) == PATHS
 
 
 def test_a_damaged_list_stops_the_migration_until_it_is_restored(host: Host) -> None:
@@ -245,7 +243,7 @@ def test_each_host_of_a_shared_root_migrates_alone(host: Host, release: Path, tm
         if machine == "b":
             host.publish_paths()
             other = host.old.serve(*NODE)
-    host.old.ok("publish", "vault", *host.askers.flags("cat"))
+    host.old.ok("publish", "vault", *flags("cat"))
     assert host.readers(on("a", REPOSITORY), "vault/large", "single") == {
         "vault/large": CAT,
         "single": NOBODY,
@@ -254,7 +252,7 @@ def test_each_host_of_a_shared_root_migrates_alone(host: Host, release: Path, tm
     assert on("b", REPOSITORY).run("ls").code == 8
     write(host.old.directory, "later")
     on("b", release).ok("publish", "later")
-    assert host.askers.readers(other.address, blobs(*PATHS, "later")) == PATHS | {"later": EVERYONE}
+    assert readers(other.address, blobs(*PATHS, "later")) == PATHS | {"later": EVERYONE}
     other.stop()
     assert host.readers(on("b", REPOSITORY), *PATHS) == PATHS
     on("a", REPOSITORY).ok("repair", "--downgrade")
