@@ -1,6 +1,6 @@
 """Times publish, seeder start and pull for many small files, and compares other tools that copy directories.
 
-    .venv/bin/python bench/bench_many.py [--files 10000] [--kib 1 20] [--rounds 3] [--few]
+    .venv/bin/python bench/bench_many.py [--files 10000] [--kib 1 20] [--rounds 3] [--few] [--beside CHECKOUT]
 
 Files hold noise, 250 to a directory. There is one seeder, and everything uses loopback and one disk.
 Each round runs every contender once, interleaved. Times are the best and median of whole processes. Memory is the
@@ -9,6 +9,8 @@ An uncounted first round writes the bytecode, which an installed package already
 
 `durable` is the default of megalfs: a file gets its final name only after it is synced to disk. No rival waits for the
 disk. Run with two file counts to see how the costs grow.
+
+`--beside` has no rivals. It compares the CPU time of a pull and its seeder with that of another built checkout.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -82,10 +85,10 @@ def make_files(directory: Path, count: int, kib_min: int = 1, kib_max: int = 20)
 class Megalfs:
     """The commands of one seeder and of fresh pullers."""
 
-    def __init__(self, directory: Path, tree: Path) -> None:
+    def __init__(self, directory: Path, tree: Path, checkout: Path = REPOSITORY) -> None:
         self.directory, self.tree = directory, tree
         self.environ = {
-            "PYTHONPATH": str(REPOSITORY),
+            "PYTHONPATH": str(checkout),
             "PYTHONPYCACHEPREFIX": str(directory / "bytecode"),
             "PYTHONDONTWRITEBYTECODE": "",
             "MEGALFS_DISCOVER": "false",
@@ -104,9 +107,14 @@ class Megalfs:
         self.link = next(record["link"] for record in records if "link" in record)
         self.port = next(record["port"] for record in records if "port" in record)
 
+    def close(self) -> None:
+        """Stops the seeder."""
+        self.seeder.terminate()
+        self.seeder.wait()
+
     def argv(self, root: str, *argv: object) -> list[str]:
         """A command on a root of this name."""
-        return [sys.executable, "-m", "megalfs", "--root", str(self.directory / root), *map(str, argv)]
+        return [sys.executable, "-P", "-m", "megalfs", "--root", str(self.directory / root), *map(str, argv)]
 
     def contenders(self, out: Path) -> list[Contender]:
         """Durable and non-durable pulls, pulls of existing files, first and repeated publish, status and ls."""
@@ -187,6 +195,27 @@ def rivals(directory: Path, tree: Path, out: Path) -> tuple[list[Contender], Cal
     return found, end
 
 
+def compare(directory: Path, tree: Path, other: Path, rounds: int) -> None:
+    """Prints the median CPU time of serving and pulling, for another checkout and for this one."""
+    with ExitStack() as stack:
+        pulls = []
+        for name, checkout in (("other", other.resolve()), ("this", REPOSITORY)):
+            version = stack.enter_context(closing(Megalfs(directory / name, tree, checkout)))
+            pulls.append((name, version.contenders(directory / "out")[0], version.seeder.pid))
+        for number in range(-1, rounds):
+            for _, pull, seeder in pulls[:: -1 if number % 2 else 1]:
+                pull.run(seeder, is_counted=number >= 0)
+    rows, totals = [], []
+    for name, pull, _ in pulls:
+        both = [sum(each) for each in zip(pull.cpu_s, pull.seeder_cpu_s, strict=True)]
+        totals.append(statistics.median(both))
+        times = (*map(statistics.median, (pull.cpu_s, pull.seeder_cpu_s, both)), min(both), max(both))
+        rows.append([name, *(f"{each:.2f}" for each in times)])
+    print(machine())
+    print(table(["checkout", "CPU s of the client", "of the seeder", "of both", "least", "most"], rows))
+    print(f"this checkout takes {totals[1] / totals[0]:.2f} times the CPU time of {other}")
+
+
 def main() -> None:
     """Runs the rounds and prints the table."""
     parser = argparse.ArgumentParser()
@@ -196,11 +225,17 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--few", action="store_true", help="without cp, curl and the less common pulls")
+    parser.add_argument(
+        "--beside", type=Path, metavar="CHECKOUT", help="compare with this version of megalfs"
+    )
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="megalfs-bench-") as name:
         directory = Path(name)
         tree, out = directory / "tree", directory / "out"
         size = make_files(tree, args.files, *args.kib)
+        if args.beside:
+            compare(directory, tree, args.beside, args.rounds)
+            return
         ours = Megalfs(directory, tree)
         others, end = rivals(directory, tree, out)
         contenders = [*others, *ours.contenders(out)]
@@ -215,8 +250,7 @@ def main() -> None:
                 for contender in contenders:
                     contender.run(ours.seeder.pid, is_counted=number >= 0)
         finally:
-            ours.seeder.terminate()
-            ours.seeder.wait()
+            ours.close()
             end()
         print(machine())
         print(
