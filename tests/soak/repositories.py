@@ -2,7 +2,7 @@
 
     python tests/soak/repositories.py [--rounds 20] [--steps 60] [--seed N]
 
-Checks the promises of docs/git/repositories.md, docs/git/patches.md and docs/security.md.
+Checks the promises of docs/git/repositories.md, docs/git/patches.md and docs/git/private.md.
 """
 
 from __future__ import annotations
