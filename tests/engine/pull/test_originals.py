@@ -532,7 +532,7 @@ class Walk:
         except MegalfsError:  # the publisher has changed a file since
             pass
         else:
-            assert done is None or all(file.path.exists() for file in done.files)
+            assert done is None or flags.get("is_dry") or all(file.path.exists() for file in done.files)
             self.outcomes.update(name for name in ("removed", "set_aside") if done and getattr(done, name))
         if flags.get("is_dry"):
             assert everything(machine.home) == before
