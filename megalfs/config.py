@@ -158,6 +158,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     read_token: str = ""
     host_names: tuple[str, ...] = ()
     proof: Proof = "auto"
+    aliases: bool = True
 
     # Location.
     host: str = ""
@@ -181,6 +182,7 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     # Subscriptions.
     keep: tuple[str, ...] = ()
+    catalogs: tuple[str, ...] = ()
     keep_dir: str = ""
     keep_quota: int | None = None
     keep_grace: float | None = None
@@ -381,6 +383,12 @@ def _kept_name(text: str) -> str:
     from megalfs.keep.core.keep import parse_kept_name
 
     return parse_kept_name(text)
+
+
+def _catalog(text: str) -> str:
+    if not re.match(r"(?:s3|https?|oci|ollama)://", text):
+        raise ConfigError(f"not a prefix of addresses: {text[:80]!r}", hint="s3://models/llama is one")
+    return text
 
 
 def _path(value: object) -> str:
@@ -634,6 +642,10 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             chunk is still hashed with BLAKE3. With "always" it checks every SHA-256.""",
             _one_of(*get_args(Proof)),
         ),
+        "aliases": _switch(
+            """Buckets, web servers and Xet V2 list no SHA-256. One machine of the cluster reads such a file, and the
+            others believe it about the SHA-256. With false, this machine reads each such file itself."""
+        ),
     },
     "location: machines with equal labels are close": {
         "host": _words("A label shared by the nodes of one machine."),
@@ -679,6 +691,12 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             Hugging Face Hub. `megalfs keep` adds more names. "llama@canary" follows that channel while it is
             published and `llama` otherwise, at the path `llama`.""",
             _kept_name,
+        ),
+        "catalogs": _entries(
+            """Prefixes such as "s3://models" or "oci://registry.example.org/team". `megalfs keep` takes only buckets,
+            URLs and registries below them, since the node reads with its own login. "ollama://" allows all of Ollama's
+            library.""",
+            _catalog,
         ),
         "keep_dir": Key(
             """The directory for kept names, such as "/srv/models": the name `llama` is /srv/models/llama. "":

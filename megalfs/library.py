@@ -20,6 +20,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
 
+from msgspec.structs import replace
+
 from megalfs.config import KEYS, Settings, load, parse_duration, proxies, root_path, unknown_variable_warnings
 from megalfs.engine.disk.files import one_spelling
 from megalfs.engine.formats.hostport import HostPort
@@ -36,6 +38,7 @@ from megalfs.engine.publish import unpublishing
 from megalfs.engine.publish.publishing import PublishedLink, publish_link, size_of
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.request import WAIT_LOST_S, WAIT_PEERS_S, PulledFile, PullSummary
+from megalfs.engine.pull.targets import is_catalog_address
 from megalfs.engine.store.blobs import Store, store_for_pull
 from megalfs.engine.store.path_marks import unpublished_paths
 from megalfs.engine.store.root import Root
@@ -332,6 +335,11 @@ async def pull_here(
 
     access = next(each.access for each in options.schemes if isinstance(each, HfScheme))
     include, exclude = access.include, access.exclude
+    if any(map(is_catalog_address, targets)):
+        from megalfs.catalogs.scheme import CatalogScheme
+
+        scheme = CatalogScheme.of(os.environ, settings, options.proxies, include, exclude)
+        options = replace(options, schemes=[*options.schemes, scheme])
     with store_for_pull(lambda: root_of(root), log.warning) as store:
 
         def work(stop: asyncio.Event, tell: Progress) -> Coroutine[Any, Any, PullSummary]:

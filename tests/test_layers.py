@@ -29,12 +29,13 @@ BASICS = {"errors", "version", "config", "buffers", "redact"}
 ALLOWED = {
     **{layer: {*ENGINE[:place], *BASICS} for place, layer in enumerate(ENGINE)},
     "engine.net": {*ENGINE[:4], *BASICS},
-    "hub": {*ENGINE, *BASICS},
+    "catalogs": {*ENGINE, *BASICS},
+    "hub": {"catalogs", *ENGINE, *BASICS},
     "git": {*ENGINE, *BASICS},
     "send": {*ENGINE, *BASICS},
-    "keep": {"hub", *ENGINE, *BASICS},
-    "cli": {"hub", "git", "keep", "send", *ENGINE, *BASICS},
-    "library": {"hub", "git", "keep", *ENGINE, *BASICS},
+    "keep": {"catalogs", "hub", *ENGINE, *BASICS},
+    "cli": {"catalogs", "hub", "git", "keep", "send", *ENGINE, *BASICS},
+    "library": {"catalogs", "hub", "git", "keep", *ENGINE, *BASICS},
     "models": {"library", "hub", *ENGINE, *BASICS},
     "training": {"library", "hub", "keep", *ENGINE, *BASICS},
     "config": {*ENGINE[:3], "errors"},
@@ -165,6 +166,7 @@ def test_processes_are_started_in_one_place(modules: list[Module]) -> None:
             "git/lfs_agent_custom.py",
             "git/lfs_agent_login.py",
             "hub/login.py",  # it runs only `hf`
+            "catalogs/logins.py",  # it runs only Docker's credential helpers
             "engine/disk/quota.py",  # it runs only `quota`
         }:
             assert "subprocess" not in {name for _, name in imports}, path

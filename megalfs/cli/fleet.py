@@ -194,9 +194,9 @@ def _lacking(document: dict[str, Any], names: set[str]) -> list[str]:
 def _is_wanted(names: set[str], name: str) -> bool:
     """Asking for a name includes its channels. A Hub model may be among a machine's unnamed ones."""
     from megalfs.keep.core.fleet import PRIVATE
-    from megalfs.keep.core.keep import HUB_NAMES, without_channel
+    from megalfs.keep.core.keep import has_publisher, without_channel
 
-    if name == PRIVATE and any(each.startswith(HUB_NAMES) for each in names):
+    if name == PRIVATE and not all(map(has_publisher, names)):
         return True
     return not names or name in names or without_channel(name) in names
 

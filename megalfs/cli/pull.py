@@ -43,7 +43,8 @@ def add_commands(commands: Commands) -> None:
         "targets",
         nargs="+",
         metavar="TARGET",
-        help="a pointer file, a directory of them, a link, an oid, a published name, or hf://org/model; - reads stdin",
+        help="a pointer file, a directory of them, a link, an oid, a published name, hf://org/model, or an address"
+        " with s3://, https://, oci:// or ollama://; - reads stdin",
     )
     dest = "a file, a directory, or - for stdout (default: this directory; for hf:// the Hub's cache)"
     parser.add_argument("-o", "--output", type=str, metavar="DEST", help=dest)
@@ -216,6 +217,7 @@ def _repeated(args: argparse.Namespace) -> list[str]:
 
 
 def _schemes(context: Context, settings: Settings) -> list[Scheme]:
+    from megalfs.engine.pull.targets import is_catalog_address
     from megalfs.hub.core.excerpt import Share
     from megalfs.hub.pull.scheme import HfScheme
     from megalfs.hub.pull.target import HfAccess
@@ -228,7 +230,14 @@ def _schemes(context: Context, settings: Settings) -> list[Scheme]:
         include=args.include,
         exclude=args.exclude,
     )
-    return [HfScheme(access, Share(args.layers, args.experts))]
+    schemes: list[Scheme] = [HfScheme(access, Share(args.layers, args.experts))]
+    if any(map(is_catalog_address, args.targets)):
+        from megalfs.catalogs.scheme import CatalogScheme
+
+        schemes.append(
+            CatalogScheme.of(context.environ, settings, access.hub.proxies, args.include, args.exclude)
+        )
+    return schemes
 
 
 def show_summary(context: Context, summary: PullSummary) -> None:

@@ -132,6 +132,7 @@ def _prepare(context: Context) -> None:
 
 def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_links: bool = False) -> int:
     settings, args = context.settings(), context.args
+    from megalfs.catalogs.aliases import AliasService
     from megalfs.cli.process import check_settings_files, obey_hangups
     from megalfs.cli.progress import HashProgress
     from megalfs.cli.running import run_until_signal
@@ -187,6 +188,7 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
                 is_live=args.live,
                 services=[
                     *(_links(context) if has_links else git_services()),
+                    AliasService,
                     FleetService,
                     VersionsService,
                     *([] if is_tracker else [_hub(context)]),

@@ -92,10 +92,11 @@ def publish_version(context: Context, name: str, version: str) -> int:
         NotFoundError: there is no such version, or no machine has a complete copy any more.
     """
     from megalfs.engine.store.naming import known_records, sign_name
-    from megalfs.keep.core.keep import HUB_NAMES
+    from megalfs.keep.core.keep import has_publisher, typed_name
 
-    if name.startswith(HUB_NAMES):
-        raise UsageError(f"'{name}' follows the Hub, and cannot be published")
+    if not has_publisher(name):
+        source = "the Hub" if name.startswith("hf/") else typed_name(name)
+        raise UsageError(f"'{name}' follows {source}, and cannot be published")
     found = _ask(context, name, version)["versions"]
     if len(found) != 1:
         what = "no version" if not found else "more than one version"

@@ -40,6 +40,7 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 PROGRESS_INTERVAL_S = 0.1
+SHARED_S_MIN = 10.0  # for other machines to take the files that a stage has read for them
 REPORT_SHARE_MAX = 0.1  # share of the event loop's time; adding up 10,000 files takes 30 ms
 # Ports on which a pull serves peers. A node may hold the first. If all are taken, any free port is used.
 PULL_PORTS = range(7427, 7448)
@@ -125,6 +126,9 @@ async def run_pull(
             on_done(summary)
         if settings.share:
             await _wait_until_shared(node, stop, within_s=summary.seconds)
+            with contextlib.suppress(TimeoutError, CancelledByUserError):
+                async with asyncio.timeout(SHARED_S_MIN + 2 * summary.seconds):
+                    await unless_stopped(stop, pulls.wait_until_shared())
         if options.linger_s > 0 and settings.share:
             node.look_after_files()
             await wait_at_most(options.linger_s, stop)

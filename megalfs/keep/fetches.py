@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from megalfs.catalogs.core.addresses import is_kept_name
 from megalfs.engine.disk.files import map_os_errors, real_path
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.tasks import Tasks
@@ -24,6 +25,7 @@ from megalfs.engine.pull.blob.blob import joinable_pulls
 from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.name_lookup import Names
 from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.store.reasons import CLUSTER, PUBLIC
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError, SpaceError
 from megalfs.keep.checks import Checks
@@ -171,7 +173,8 @@ class Fetches:
             admit=partial(self._admit, version),
             located=self._hub.located_for(version.name),
             contents=contents,
-            is_secret=self._hub.is_secret(version.name, Oid.parse(version.oid)),
+            is_secret=is_kept_name(version.name) or self._hub.is_secret(version.name, Oid.parse(version.oid)),
+            reasons=CLUSTER if is_kept_name(version.name) else PUBLIC,
         )
         pulls = PullSet(
             self._node,
@@ -203,8 +206,10 @@ class Fetches:
             for unused in self.running[version.path].taken_over:
                 with contextlib.suppress(OSError):
                     await asyncio.to_thread(unused.unlink)
+            await self._follower.catalogs.fetched(version)
             await asyncio.to_thread(make_read_only, self._node.store, version)
         except MegalfsError as error:
+            self._follower.catalogs.lacks_files(version)
             if is_new and isinstance(error, SpaceError):
                 await self._forget_refused(version)
             self.failures[version.path] = error, self._node.now() + RETRY_S
@@ -239,17 +244,9 @@ class Fetches:
             fetch = self.running.pop(version.path, None)
             if fetch is not None and fetch.overtaken is not None:
                 fetch.overtaken.cancel()
-            if (
-                fetch is not None
-                and self._checks.disk is not None
-                and self._checks.disk.path == version.directory
-            ):
+            if fetch is not None and (disk := self._checks.disk) and disk.path == version.directory:
                 taken = fetch.taken()  # an estimate until the next disk check
-                self._checks.disk = replace(
-                    self._checks.disk,
-                    free=self._checks.disk.free - taken,
-                    ours=self._checks.disk.ours + taken,
-                )
+                self._checks.disk = replace(disk, free=disk.free - taken, ours=disk.ours + taken)
             self._ledger.wake.set()
             if not self._node.is_draining:
                 self._fetch_more()
@@ -289,7 +286,14 @@ class Fetches:
             self._node.names.changes.tell(signed)
 
     async def _make_room(self, version: Version, sizes: Mapping[Oid, int]) -> None:
+        fetch = self.running[version.path]
+        fetch.needed, fetch.reserved = await self.find_room(version, sizes)
+
+    async def find_room(self, version: Version, sizes: Mapping[Oid, int]) -> tuple[Need, Mapping[Oid, int]]:
         """Makes room for the files of a version. Removes only versions that no subscription needs.
+
+        Returns:
+            The space that the caller must reserve at once, and the files that it covers.
 
         Raises:
             SpaceError: the files do not fit.
@@ -315,9 +319,7 @@ class Fetches:
                         self._node.swarms.totals.failed(SpaceError.exit_code)
                         raise
                 else:
-                    fetch = self.running[version.path]
-                    fetch.needed, fetch.reserved = needed, own
-                    return
+                    return needed, own
 
     async def _room_beside(self, directory: str, beside: Sequence[Fetch], needed: Need) -> Room:
         """The space that running fetches leave. They are measured only if an estimate leaves less than `needed`.
@@ -334,6 +336,7 @@ class Fetches:
                 for each in beside
                 if not each.task.done()
             ]
+            others += self._follower.catalogs.reserved(directory)
             disk = await asyncio.to_thread(disk_of, Path(directory), counts=quota is not None)
             room = free_space(disk, quota=quota)
             for reserved, taken in others:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING
 
@@ -18,13 +19,14 @@ from megalfs.engine.pull.name_lookup import Names, WithdrawnError, newest
 from megalfs.engine.pull.name_refusal import ContestedError
 from megalfs.engine.pull.owning import owner_in_force
 from megalfs.errors import MegalfsError, SpaceError, StoreError
-from megalfs.keep.core.keep import HUB_NAMES, Version, without_channel
+from megalfs.keep.core.keep import HUB_NAMES, Version, has_publisher, without_channel
 from megalfs.keep.watching import Watches
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.protocol.names import SignedName
     from megalfs.engine.swarm.troubles import Troubles
+    from megalfs.keep.kept_catalogs import CatalogNames
     from megalfs.keep.kept_models import HubNames
 
 BUCKETS_S = 60.0  # poll interval for buckets, where each request costs money
@@ -38,7 +40,13 @@ class Follower:
     """The newest records of the names that one node keeps."""
 
     def __init__(
-        self, node: PeerNode, hub: HubNames, troubles: Troubles, *, changed: Callable[[], None]
+        self,
+        node: PeerNode,
+        hub: HubNames,
+        catalogs: CatalogNames,
+        troubles: Troubles,
+        *,
+        changed: Callable[[], None],
     ) -> None:
         """
         Args:
@@ -47,10 +55,11 @@ class Follower:
         """
         self._node = node
         self._hub = hub
+        self.catalogs = catalogs
         self._troubles = troubles
         self._changed = changed
         self._buckets_at = -BUCKETS_S
-        self._turns = {is_of_hub: asyncio.Semaphore(AT_ONCE) for is_of_hub in (False, True)}
+        self._turns = defaultdict[object, asyncio.Semaphore](lambda: asyncio.Semaphore(AT_ONCE))  # by source
         self._polled: set[str] = set()  # the names whose poll is still running
         self._lookups = Tasks()
         self._latest: dict[str, object] = {}  # a token for each name's latest running lookup
@@ -76,11 +85,11 @@ class Follower:
     def _trusts(self, name: str, key: NodeKey) -> bool:
         owner = self._owners.get(name)
         keys = {owner} if owner else {self._node.key.public, *self._node.settings.sources.keys}
-        return name.startswith(HUB_NAMES) or key in keys
+        return not has_publisher(name) or key in keys
 
     async def _note_owner(self, name: str) -> None:
         node, owner = self._node, None
-        if not (node.settings.trusted_keys or name.startswith(HUB_NAMES)):
+        if has_publisher(name) and not node.settings.trusted_keys:
             owner = await asyncio.to_thread(owner_in_force, node.store, node.settings, name)
         if owner is None:
             self._owners.pop(name, None)
@@ -89,7 +98,7 @@ class Follower:
             self._watch()
 
     def _watch(self) -> None:
-        published = [name for name in self._subscribed() if not name.startswith(HUB_NAMES)]
+        published = [name for name in self._subscribed() if has_publisher(name)]
         keys = self._node.settings.trusted_keys or set(self._owners.values())
         self._watches.watch_for({*published, *map(without_channel, published)}, keys)
 
@@ -127,6 +136,7 @@ class Follower:
         while True:
             began, cpu_s = self._node.now(), time.thread_time()
             subscribed = names()
+            self.catalogs.follow_only(subscribed)
             for name in self.newest.keys() - subscribed:
                 del self.newest[name]
             for name in self._owners.keys() - subscribed:
@@ -171,6 +181,8 @@ class Follower:
     async def _newest(self, name: str, names: Names) -> SignedName:
         if name.startswith(HUB_NAMES):
             return await in_daemon_thread(self._hub.newest, name)
+        if not has_publisher(name):
+            return await self.catalogs.newest(name)
         if (main := without_channel(name)) != name:
             try:
                 return await newest(name, self._node.store, names, is_polling=True, has_fallback=True)
@@ -185,7 +197,7 @@ class Follower:
         return await newest(main, self._node.store, names, is_polling=True)
 
     async def _follow(self, name: str, names: Names) -> None:
-        async with self._turns[name.startswith(HUB_NAMES)]:
+        async with self._turns[name.startswith(HUB_NAMES), has_publisher(name)]:
             self._latest[name] = token = object()
             try:
                 try:

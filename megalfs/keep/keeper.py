@@ -12,18 +12,20 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
 from megalfs.engine.net.tasks import Tasks, wait_at_most
+from megalfs.engine.net.threads import wait_for_loop
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError
 from megalfs.keep.checks import Checks
 from megalfs.keep.core.keep import Plan, Version, by_location, decide, settle, with_newest
 from megalfs.keep.fetches import Fetches
 from megalfs.keep.following import Follower
+from megalfs.keep.kept_catalogs import CatalogNames
 from megalfs.keep.kept_models import HubNames
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.links import Links
@@ -40,6 +42,7 @@ from megalfs.keep.versions import (
 )
 
 if TYPE_CHECKING:
+    from megalfs.engine.formats.ids import Oid
     from megalfs.engine.node.node import PeerNode
 
 
@@ -56,10 +59,12 @@ class Keeper:
             hub: resolves `hf/...` names.
         """
         self._node = node
+        self._hub = hub
         self._tasks = tasks = Tasks()
         self._ledger = ledger = Ledger(node, hub)
         self._former = by_location(ledger.notes.versions).keys() - by_location(ledger.subscriptions())
-        self._follower = follower = Follower(node, hub, ledger.troubles, changed=ledger.wake.set)
+        catalogs = CatalogNames(node, ledger, hub.proxies, tasks, self._find_room)
+        self._follower = follower = Follower(node, hub, catalogs, ledger.troubles, changed=ledger.wake.set)
         self._checks = checks = Checks(node, ledger, tasks)
         self._links = links = Links(node, ledger, checks, self._plan)
         self._fetches = fetches = Fetches(node, hub, ledger, follower, checks, links, tasks, self._let_one_go)
@@ -75,6 +80,8 @@ class Keeper:
 
     async def start(self) -> None:
         """Starts following, fetching and checking."""
+        loop, catalogs = asyncio.get_running_loop(), self._follower.catalogs
+        self._hub.stage = lambda *model: wait_for_loop(loop, catalogs.stage(*model))
         sources = self._node.settings.sources
         if self._node.settings.discover and not sources and self._ledger.subscriptions():
             await self._node.neighbours.browse(self._node.host)
@@ -87,8 +94,12 @@ class Keeper:
     async def close(self) -> None:
         """Stops all fetches. They resume at the next start."""
         await self._tasks.close()
+        await self._follower.catalogs.close()
         await self._links.hooks.close()
         await self._ledger.try_write()
+
+    async def _find_room(self, version: Version, sizes: Mapping[Oid, int]) -> Need:
+        return (await self._fetches.find_room(version, sizes))[0]
 
     async def _next_pass(self) -> None:
         await self._changed.wait()

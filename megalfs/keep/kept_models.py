@@ -31,6 +31,7 @@ from megalfs.engine.publish.ingest import publish_bytes
 from megalfs.engine.pull.request import Located
 from megalfs.engine.pull.small.in_memory import FILES_MIN
 from megalfs.engine.store.blob_access import given
+from megalfs.engine.store.reasons import CLUSTER, Reasons
 from megalfs.engine.swarm.events import tell
 from megalfs.engine.swarm.last_answers import LastAnswers
 from megalfs.errors import MegalfsError, TemporaryError
@@ -38,6 +39,7 @@ from megalfs.hub.answers import HubAnswers, KnownHub
 from megalfs.hub.core.model_files import named, without_copies
 from megalfs.hub.others import Others, found_models
 from megalfs.hub.pull.target import HfAccess, HfTarget
+from megalfs.hub.pull.xet_v2 import XetCatalog, with_oids
 from megalfs.hub.readers import follow_hub, reasons_of
 from megalfs.hub.wanted import WantedFile, are_many
 from megalfs.keep.core.keep import HUB_NAMES
@@ -45,6 +47,7 @@ from megalfs.keep.core.keep import HUB_NAMES
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from megalfs.catalogs.catalog import Catalog
     from megalfs.engine.node.node import PeerNode
     from megalfs.hub.core.values import Commit, HfFile
 
@@ -56,6 +59,7 @@ _COMMITS = "commits"  # a folder beside those of the repositories
 
 class _Resolved(NamedTuple):
     commit: Commit
+    reasons: Reasons
     signed: SignedName
     sizes: dict[Oid, int]  # of its files
     # The tree and the small files. The store forgets them when a version with them is removed.
@@ -71,6 +75,9 @@ class HubNames:
         self.located: dict[Oid, Located] = {}
         """The Hub's URL of each file of the resolved commits."""
         self._located_by_name: dict[str, dict[Oid, Located]] = {}
+        self.proxies = access.hub.proxies
+        self.stage: Callable[[str, Catalog], list[TreeEntry]] = lambda *_: []
+        """Brings a name's files in Xet V2 to this disk, and so finds their oids. The keeper sets it. Blocks."""
         self._node = node
         self._found = found_models(node, access.cache)
         self._others = Others(node, self._found)
@@ -144,9 +151,7 @@ class HubNames:
         }
         left = short if len(short) >= FILES_MIN else {}
         for content in [each for oid, each in known.unstored.items() if oid not in left]:
-            await asyncio.to_thread(
-                publish_bytes, self._node.store, content, why=given(reasons_of(known.commit))
-            )
+            await asyncio.to_thread(publish_bytes, self._node.store, content, why=given(known.reasons))
         known.unstored.clear()
         return left
 
@@ -194,10 +199,10 @@ class HubNames:
             raise TemporaryError(f"{self._access.hub.url} did not answer")
         self._others.note(self._access.hub, target.repo, commit)
         hub, is_of_many = self._access.hub, are_many(files)
-        wanted = [
-            WantedFile(hub, target.repo, commit, file, is_of_many=is_of_many)
-            for file in _kept_files(name, target, files)
-        ]
+        files = _kept_files(name, target, files)
+        if has_xet := any(file.is_xet_only for file in files):
+            files = with_oids(files, self.stage(name, XetCatalog(hub, replace(listing, files=files))))
+        wanted = [WantedFile(hub, target.repo, commit, file, is_of_many=is_of_many) for file in files]
         read = each_in_daemon_thread(self._entry, wanted, at_once=READ_AT_ONCE)
         entries = [entry for entry, _ in read]
         own = self._located_by_name.setdefault(name, {})
@@ -205,7 +210,7 @@ class HubNames:
             own[entry.oid] = self.located[entry.oid] = Located(origins={file.url: self._headers})
         content = Tree.of(entries).encode()
         oid, sizes = Oid(hashlib.sha256(content).digest()), {entry.oid: entry.size for entry in entries}
-        follow_hub(self._node, [oid, *sizes], reasons_of(commit))
+        follow_hub(self._node, [] if has_xet else [oid, *sizes], reasons_of(commit))
         now = int(time.time())  # noqa: TID251 - a date, as every publisher signs one
         record = NameRecord(
             name=name, oid=oid, size=len(content), manifest=None, kind="tree", seq=now, expires=now + VALID_S
@@ -216,7 +221,8 @@ class HubNames:
         with suppress(OSError, MegalfsError):
             (place := self._record_of(name, oid)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_atomic(place, msgspec.json.encode(replace(target, revision=commit.id)))
-        return _Resolved(commit, signed, sizes, [oid] if is_of_many else list(small), unstored)
+        reasons = CLUSTER if has_xet else reasons_of(commit)
+        return _Resolved(commit, reasons, signed, sizes, [oid] if is_of_many else list(small), unstored)
 
     def _entry(self, wanted: WantedFile) -> tuple[TreeEntry, bytes | None]:
         """A file's entry in the tree, and its content if it is small."""

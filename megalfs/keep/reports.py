@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from megalfs.catalogs.core.addresses import is_kept_name
 from megalfs.engine.disk.mounts import MountHangError
 from megalfs.engine.protocol.health import Keeping, Kept
 from megalfs.engine.pull.name_lookup import WithdrawnError
@@ -53,7 +54,9 @@ class Reports:
     def keeping(self) -> Keeping:
         """As `kept`, with the disk and the private names."""
         kept = tuple(self.kept())
-        private = frozenset(each.name for each in kept if self._hub.is_private(each.name))
+        private = frozenset(
+            each.name for each in kept if self._hub.is_private(each.name) or is_kept_name(each.name)
+        )
         return Keeping(kept=kept, disk=self._checks.disk, private=private)
 
     def awaited(self, locations: Sequence[Location], who: str) -> list[Kept]:
@@ -95,7 +98,8 @@ class Reports:
                     if location in self._links.blocked
                     else state
                 )
-        return found
+        shown = self._follower.catalogs.shown
+        return [each if who and each.seq else shown(each) for each in found]  # a job stays on its version
 
     def _at_link(self, state: Kept, link: Location, here: Sequence[Version]) -> Kept:
         """Adjusts a state to match the name's path. A version counts only once the link points to it."""
@@ -143,6 +147,8 @@ class Reports:
         """The time since which no source of newer versions has answered, or None."""
         if version.name.startswith(HUB_NAMES):
             return self._hub.last_answers.silent_since
+        if is_kept_name(version.name):
+            return self._follower.catalogs.silent_since(version.name)
         return None if version.key == str(self._node.key.public) else self._node.last_answers.silent_since
 
 
@@ -167,5 +173,6 @@ def _ready(state: Kept, version: Version, unknown: MegalfsError | None, silent: 
         return replace(state, since=0)
     at = datetime.fromtimestamp(silent, UTC).strftime("%Y-%m-%d %H:%M UTC")
     sources = "the Hub has not" if version.name.startswith(HUB_NAMES) else "no tracker or publisher has"
+    sources = "its source has not" if is_kept_name(version.name) else sources
     why = f"{sources} answered since {at}: there may be a newer version"
     return replace(state, why=why, since=silent)

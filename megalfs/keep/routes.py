@@ -262,6 +262,7 @@ class KeepRoutes:
                 self._follower.unknown.pop(state.name, None)
                 for version in versions.get(location, ()):
                     self._fetches.failures.pop(version.path, None)
+        self._follower.catalogs.ask_again(names)
         look = self._tasks.start(self._follower.look(names, asks_buckets=True))
         if names & self._follower.newest.keys() or versions.keys() & locations:
             await asyncio.wait({look}, timeout=CHECK_NOW_S_MAX)

@@ -11,12 +11,13 @@ from random import Random
 
 import pytest
 from processes import Megalfs
+from stand_in_catalogs import open_source
 from stand_in_hub import StandInHub
 
 from megalfs.hub.core.pages import target_of_page
 
 FILES = {"a.json": b"{}", "b.txt": b"b", "sub/c.safetensors": Random(1).randbytes(200_000)}
-KINDS = ["link", "name", "model", "page"]
+KINDS = ["link", "name", "model", "page", "registry"]
 # The options, the files that arrive in `out`, and a part of stderr.
 OPTIONS = {
     "": (set(FILES), ""),
@@ -30,7 +31,12 @@ OPTIONS = {
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     """The same files as each kind of target, and the Hub's URL."""
-    with closing(Megalfs(tmp_path_factory.mktemp("ann"))) as ann, StandInHub().running() as hub:
+    with (
+        closing(Megalfs(tmp_path_factory.mktemp("ann"))) as ann,
+        StandInHub().running() as hub,
+        open_source("oci", ann.directory / "registry") as registry,
+    ):
+        registry.server.needs_login = False
         hub.add("acme/m", FILES)
         for name, content in FILES.items():
             (ann.directory / "m" / name).parent.mkdir(parents=True, exist_ok=True)
@@ -40,6 +46,7 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
             "hub": hub.url,
             "link": node.link,
             "name": f"m --peer {node.address}",
+            "registry": registry.put(FILES).targets[0],
             "model": "hf://acme/m",
             "page": "https://huggingface.co/acme/m/tree/main",
         }

@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 PART_SUFFIX = ".megalfs-part"
 STATE_SUFFIX = ".megalfs-state"
 LINK_SUFFIX = ".megalfs-link"
-OWN_FILES = ".*.megalfs-*"  # matches all three suffixes
+STAGED_SUFFIX = ".megalfs-staged"  # see `Stage` in engine/pull/options.py
+OWN_FILES = ".*.megalfs-*"  # matches all these suffixes
 NAME_BYTES_MAX = 160  # taken from the target's name; ids need the rest of the 255 bytes
 HEARTBEAT_S_MAX = 30.0  # a puller flushes five times a second; a machine under load may stall for seconds
 GIVE_BACK_S_MAX = 0.05  # how long another process may keep a sidecar that it renamed by mistake
@@ -59,8 +60,8 @@ _listings: dict[tuple[int, int], _Listing] = {}  # by device and inode
 
 
 def is_own_file(name: str) -> bool:
-    """Whether a file name belongs to a partial, its sidecar or a temporary link."""
-    return name.startswith(".") and name.endswith((PART_SUFFIX, STATE_SUFFIX, LINK_SUFFIX))
+    """Whether a file name belongs to a partial, its sidecar, a temporary link or a staged file."""
+    return name.startswith(".") and name.endswith((PART_SUFFIX, STATE_SUFFIX, LINK_SUFFIX, STAGED_SUFFIX))
 
 
 def is_temporary(name: str) -> bool:

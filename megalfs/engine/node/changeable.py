@@ -5,6 +5,7 @@ from megalfs.config import KEYS
 CHANGEABLE = frozenset(
     {
         "keep", "keep_quota", "keep_grace", "keep_versions", "keep_hook", "trusted_keys", "trackers", "peers",
-        "origins", "allow_keys", "host_names", "read_token", *(name for name in KEYS if name.startswith("limit_")),
+        "origins", "catalogs", "allow_keys", "host_names", "read_token",
+        *(name for name in KEYS if name.startswith("limit_")),
     }
 )  # fmt: skip

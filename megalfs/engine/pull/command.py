@@ -33,7 +33,7 @@ from megalfs.engine.pull.job import Job, Jobs, is_small, sum_snapshots
 from megalfs.engine.pull.lock import PullLock
 from megalfs.engine.pull.lost_origins import LostOrigins, without_origins
 from megalfs.engine.pull.name_lookup import Names, resolve
-from megalfs.engine.pull.options import PullOptions, SchemePull, scheme_of
+from megalfs.engine.pull.options import PullOptions, SchemePull, Stage, scheme_of
 from megalfs.engine.pull.planning import Plan
 from megalfs.engine.pull.request import Located, PulledFile, PullRequest, PullSummary
 from megalfs.engine.pull.small.in_memory import FILE_BYTES_MAX, FILES_MIN
@@ -85,6 +85,7 @@ class PullSet:
         self._lock = PullLock()
         self._scheme_pulls: list[SchemePull] = []
         self._helpers: list[Pull] = []
+        self._stages: list[Stage] = []
         self._small: SmallJobs | None = None
         self._planned: list[PulledFile] = []  # of a dry run
         self._merged_sources: dict[Sources, Sources] = {}
@@ -125,6 +126,8 @@ class PullSet:
         try:
             await self._pull_all(targets, names)
             self._raise_failures()
+            for stage in self._stages:
+                await self._stop.run(stage.clear)
         except MegalfsError as error:
             error.removed = [] if self._options.is_dry else list(map(str, self._originals.removed))
             raise
@@ -144,11 +147,14 @@ class PullSet:
             if self._node.now() - listed_at > LISTING_S_MAX:
                 models = await self._look_up(text for text, _ in models)
             await self._stop.run(remove_left_behind, self._node.store.root)
+            wanted += await self._stage(models)
             await self._plan(wanted, [pull for _, pull in models])
             if self._options.is_dry:
                 return
             for text, pull in models:
                 await self._begin(text, pull)
+            if self._stages and not (len(self._jobs) or self._unknown) and self._options.selects:
+                raise NotFoundError("--include and --exclude select no file")
             await self._run_all()
             for job in [
                 job for job in self._jobs if job.tree is None and await self._stop.run(_holds_tree, job)
@@ -467,6 +473,29 @@ class PullSet:
                 self._unknown.append((text, error))
         return listed
 
+    async def _stage(self, models: list[tuple[str, SchemePull]]) -> list[Wanted]:
+        """Runs the stages of the schemes. A TARGET whose stage fails leaves `models`."""
+        wanted: list[Wanted] = []
+        is_alone = len(self._targets) == 1
+        has_only_schemes = all(scheme_of(each, self._options.schemes) for each in self._targets)
+        for text, pull in models.copy():
+            if (stage := pull.stage) is None or self._options.is_dry:
+                continue
+            self._stages.append(stage)
+            try:
+                wanted += await stage.run(is_alone=is_alone)
+            except MegalfsError as error:
+                self._unknown.append((text, error))
+                models.remove((text, pull))
+            if has_only_schemes and stage.selects is not None:
+                self._options = replace(self._options, selects=stage.selects)
+        return wanted
+
+    async def wait_until_shared(self) -> None:
+        """As `Stage.wait_until_shared`, for all stages."""
+        for stage in self._stages:
+            await stage.wait_until_shared()
+
     async def _begin(self, text: str, pull: SchemePull) -> None:
         self._beginning = pull
         try:
@@ -616,18 +645,40 @@ class PullSet:
     def tally(self) -> Tally:
         """The byte counts by source, over all files."""
         others = [helper.tally() for helper in self._helpers] + ([self._small.tally()] if self._small else [])
-        return Tally.sum(chain(map(Job.tally, self._jobs), others))
+        staged = [stage.tally() for stage in self._stages]
+        total = Tally.sum(chain(map(Job.tally, self._jobs), others))
+        # The jobs find the staged files on this disk.
+        total.bytes_reused -= min(
+            total.bytes_reused, sum(each.bytes_fetched + each.bytes_reused for each in staged)
+        )
+        return Tally.sum([total, *staged])
 
     @property
     def bytes_kept(self) -> int:
         """Bytes left on disk after an early end, in complete and partial files."""
-        return sum(job.bytes_kept for job in self._jobs)
+        staged = sum(stage.progress().bytes_verified for stage in self._stages)
+        return max(staged, sum(job.bytes_kept for job in self._jobs))
 
     def snapshot(self) -> Snapshot:
         """The combined progress of all files."""
         now = self._jobs.snapshot()
         if self._beginning is not None and (begun := self._beginning.snapshot()) is not None:
             now = sum_snapshots([now, begun])
+        if self._stages:
+            staged = [stage.progress() for stage in self._stages]
+            total, both = sum_snapshots(staged), now if len(self._jobs) else staged[-1]
+            size, done = (
+                max(now.bytes_total, total.bytes_total),
+                max(now.bytes_verified, total.bytes_verified),
+            )
+            now = Snapshot.of(
+                self.tally(),
+                both.phase,
+                total=size,
+                verified=done,
+                name=both.name,
+                peer_count=both.peer_count,
+            )
         latest = "" if self._latest is None else self._latest.name
         directory = self._trees[0].path.name if self._trees and len(self._targets) == 1 else ""
         return replace(

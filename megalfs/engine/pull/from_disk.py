@@ -10,6 +10,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.engine.disk.claim import STAGED_SUFFIX
 from megalfs.engine.disk.files import drop_link, map_os_errors, mode_with_x, real_path, refresh_attributes
 from megalfs.engine.disk.foreign import is_in_cache, is_of_client
 from megalfs.engine.disk.mounts import wait_for
@@ -248,6 +249,8 @@ class FromDisk:
         mode = "auto" if unedited is not None or keeps_mode else self._node.settings.link
         if mode == "sym" and _is_in_own_tree(job, source):
             mode = "auto"
+        if source.name.endswith(STAGED_SUFFIX):  # it is about to be removed, so one target may have its inode
+            mode, is_ours = "auto", is_ours or _has_one_name(source)
         if _needs_own_mode(job, source):
             mode = "copy"
         if group is not None:
@@ -424,6 +427,12 @@ def _check_size(job: Job, size: int) -> None:
     if job.tree is not None and job.wanted.size != size:
         shown = escape_for_terminal(job.wanted.in_tree)
         raise IntegrityError(f"the tree says that '{shown}' has {job.wanted.size} bytes, but it has {size}")
+
+
+def _has_one_name(path: Path) -> bool:
+    with suppress(OSError):
+        return path.stat().st_nlink == 1
+    return False
 
 
 def _names_in(directory: str) -> set[str] | None:

@@ -1,7 +1,8 @@
 """The options of a pull command. Its schemes are how an integration adds a kind of TARGET, such as `hf://`.
 
 The entry point puts its schemes into `PullOptions.schemes`. The first scheme that takes a TARGET lists its files and
-makes their jobs. The engine then pulls those jobs as it does all others.
+makes their jobs. The engine then pulls those jobs as it does all others. If a source lists no oids, a `Stage` brings
+its files to this disk first.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.net.threads import StopSignal
     from megalfs.engine.node.node import PeerNode
-    from megalfs.engine.protocol.tally import Snapshot
+    from megalfs.engine.protocol.tally import Snapshot, Tally
     from megalfs.engine.pull.conflicts import Conflicts
     from megalfs.engine.pull.job import Job
     from megalfs.engine.pull.request import Located
+    from megalfs.engine.pull.targets import Wanted
     from megalfs.engine.writing.originals import Originals
 
 
@@ -70,12 +72,36 @@ class PullOptions(Struct, frozen=True, kw_only=True):
     contents: Mapping[Oid, bytes] = field(default_factory=dict)
 
 
+class Stage(Protocol):
+    """Brings the files of a TARGET to this disk under hidden names, so that their oids are known before the plan."""
+
+    selects: Callable[[str], bool] | None
+    """As in `PullOptions`, for the tree that `run` returns."""
+
+    async def run(self, *, is_alone: bool) -> Sequence[Wanted]:
+        """Returns what the engine must place. `is_alone`: the command has no other TARGET. Raises MegalfsError."""
+
+    def tally(self) -> Tally:
+        """The byte counts so far."""
+
+    def progress(self) -> Snapshot:
+        """The progress so far."""
+
+    def clear(self) -> None:
+        """Removes the hidden names, once the whole command has succeeded. Blocks."""
+
+    async def wait_until_shared(self) -> None:
+        """Returns when no other machine waits for a file that this one has read."""
+
+
 class SchemePull(Protocol):
     """The pull of one TARGET. Its methods block, are called in their order, and raise MegalfsError."""
 
     notes: list[str]
     stop: StopSignal
     """Set when `begin` must write no further file."""
+    stage: Stage | None
+    """Runs between `look_up` and `check`."""
 
     def look_up(self) -> None:
         """Lists the files. A pull that has waited long for its lock opens the TARGET again."""

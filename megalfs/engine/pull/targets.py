@@ -44,6 +44,10 @@ _SHORT = re.compile(r"[0-9a-fA-F]{6,63}\Z")
 _CODE = re.compile(r"\W*([0-9]{4})[\W_]*([a-z]+)[\W_]+([a-z]+)[\W_]+([a-z]+)\W*")
 _ADDRESS = re.compile(r"[^/:\s]+:[0-9]{1,5}\Z")
 _HUB_PAGE = re.compile(r"https?://huggingface\.co/((?:datasets/|spaces/)?[^/?#]+/[^/?#]+)/?\Z")
+_CATALOG = re.compile(
+    r"(?:s3|oci|ollama)://|https?://(?!(?:www\.)?(?:huggingface|hf)\.co/|[^?#]*/(?:sha256:)?[0-9a-f]{64}(?:\?[^#]*)?\Z)",
+    re.IGNORECASE,
+)
 _PATH = re.compile(r"~?\.{0,2}/|\.{1,2}\Z")  # never a name: `/x`, `./x`, `../x`, `~/x`, `.`
 
 
@@ -136,6 +140,11 @@ def _are_code_words(words: Sequence[str]) -> bool:
     known = Mnemonic("english").wordlist
     wrong = [word for word in words if word not in known]
     return len(wrong) < len(words) and all(get_close_matches(word, known, cutoff=0.75) for word in wrong)
+
+
+def is_catalog_address(text: str) -> bool:
+    """Whether catalogs/ pulls a TARGET. The Hub's pages and URLs that end with an oid are not among them."""
+    return _CATALOG.match(text) is not None
 
 
 def _read_link(text: str, path: Path) -> Target:

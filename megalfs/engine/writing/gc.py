@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, listed_files
-from megalfs.engine.disk.claim import PART_SUFFIX, STATE_SUFFIX, is_abandoned, silence_s
+from megalfs.engine.disk.claim import PART_SUFFIX, STAGED_SUFFIX, STATE_SUFFIX, is_abandoned, silence_s
 from megalfs.engine.disk.files import exists, read_json
 from megalfs.engine.disk.mounts import hangs, is_gone
 from megalfs.engine.disk.owner import Owner, machine_id
@@ -289,4 +289,9 @@ def _remove_partials(store: Store, directory: Path, report: GcReport) -> set[Oid
             if not exists(state_path) and silence_s(part) >= PARTIAL_AGE_S:
                 report.partials.append(part)
                 report.remove(part)
+    for staged in _hidden_files(directory, STAGED_SUFFIX):
+        with suppress(OSError):
+            if silence_s(staged) >= PARTIAL_AGE_S:
+                report.partials.append(staged)
+                report.remove(staged)
     return begun

@@ -158,7 +158,7 @@ class CachedCommit(Struct, frozen=True):
 def xet_only_error(repo: HfRepo, file: HfFile) -> PolicyError:
     """The refusal to fetch a file that `is_xet_only`."""
     text = f"{file.path!r} of {repo.path} cannot be verified: a Xet V2 repository lists no SHA-256"
-    return PolicyError(text, hint="hf download fetches it")
+    return PolicyError(text, hint="megalfs pull fetches the whole file while the Hub answers")
 
 
 def is_provisional(files: Iterable[HfFile]) -> bool:

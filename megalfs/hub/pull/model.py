@@ -42,7 +42,7 @@ from megalfs.engine.store.path_marks import (
     pulled_at,
     unmark_pulled,
 )
-from megalfs.engine.store.reasons import FOUND, HUB, NO_SHARE, PUBLIC, Reason, gated
+from megalfs.engine.store.reasons import CLUSTER, FOUND, HUB, NO_SHARE, PUBLIC, Reason, gated
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
 from megalfs.hub.cache.directory import NOTES, HfDirectory, holds_file
 from megalfs.hub.cache.found import is_users_blob
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.protocol.tally import Snapshot, Tally
     from megalfs.engine.pull.conflicts import Conflicts
-    from megalfs.engine.pull.options import PullOptions
+    from megalfs.engine.pull.options import PullOptions, Stage
     from megalfs.engine.writing.originals import Originals
     from megalfs.hub.core.excerpt import Share
     from megalfs.hub.core.values import Commit
@@ -108,6 +108,9 @@ class HfPull:
         self._listing: HfListing | None = None
         self._originals = originals
         self._has_many = False
+        self._of_xet: set[Oid | None] = (
+            set()
+        )  # the Hub has not listed these oids, so it does not decide their readers
         self._linked: dict[str, bool] = {}  # see `_is_linked`
         self._jobs: list[tuple[HfFile, Job]] = []
         self._made: list[Job] = []  # the files that `--layers` and `--experts` make
@@ -124,6 +127,7 @@ class HfPull:
         selection = repr((target.repo.path, target.revision, target.pattern, *chosen))
         self._written = None if directory is None else HfDirectory(node.store, directory, selection)
         self.notes: list[str] = []
+        self.stage: Stage | None = None
         self.stop = StopSignal()  # `begin` then writes no further file
         self._bytes_total = 0
         self._read = Jobs()  # the small files that `begin` has written so far
@@ -147,6 +151,18 @@ class HfPull:
                 error.hint = error.hint or ALONE
             raise
         self._listing, self._target = listing, listing.target
+        if not self._share and any(file.is_xet_only for file in listing.files):
+            from megalfs.hub.pull.xet_v2 import XetStage
+
+            place = self._directory or self._access.cache.directory
+            self.stage = XetStage(self._node, self._options, self._access.hub, listing, place, self._staged)
+
+    def _staged(self, listing: HfListing) -> None:
+        assert self._listing is not None
+        self._of_xet = {
+            new.oid for new, old in zip(listing.files, self._listing.files, strict=True) if new != old
+        }
+        self._listing = listing
 
     def check(self, conflicts: Conflicts, *, is_alone: bool) -> None:
         """Reports the files that are in the way, in the directory or in the cache."""
@@ -426,7 +442,7 @@ class HfPull:
         Another endpoint opens neither found files nor those that it has not closed itself. While the Hub is away, a
         public file stays public.
         """
-        node, oids = self._node, {job.wanted.oid for job in jobs}
+        node, oids = self._node, {job.wanted.oid for job in jobs} - self._of_xet
         may_tell = commit.is_current if commit.is_restricted else node.settings.share
         if self._may_give_out:
             reasons = reasons_of(commit)
@@ -438,7 +454,9 @@ class HfPull:
         is_final = self._may_give_out and (commit.is_current or not commit.is_restricted)
         for job in jobs:
             oid, own = job.wanted.oid, reasons
-            if not is_final and (oid in self._small_found or self._found.is_unshared(oid)):
+            if oid in self._of_xet:
+                own = CLUSTER
+            elif not is_final and (oid in self._small_found or self._found.is_unshared(oid)):
                 own = FOUND
             elif not commit.is_current and self._found.is_shared(oid):
                 own = HUB

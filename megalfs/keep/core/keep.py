@@ -17,10 +17,12 @@ from typing import TypeAlias, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from megalfs.catalogs.core.addresses import Address, is_kept_name, typed_address
 from megalfs.engine.protocol.link import HF_SCHEME, Kind
 from megalfs.engine.protocol.names import SignedName, parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.errors import UsageError
+from megalfs.hub.core.pages import target_of_page
 from megalfs.hub.core.values import HfRepo
 
 VERSIONS = ".versions"  # holds the versions; it is in the directory of models, beside the links to them
@@ -42,11 +44,14 @@ def parse_kept_name(text: str) -> str:
     Raises:
         UsageError: the name is invalid, or one of its components begins with a dot.
     """
+    text = target_of_page(text) if "://" in text else text
     if text.startswith(HF_SCHEME):
         text = text.removeprefix(HF_SCHEME)
         name, at, revision = text.partition("@")
         repo, pattern = HfRepo.leading(name)
         text = HUB_NAMES + (f"{repo.path}@main/{pattern}{at}{revision}" if pattern else text)
+    elif "://" in text or is_kept_name(text):
+        text = (Address.parse(text) if "://" in text else Address.of_kept(text)).kept_name
     name = parse_name(text)
     if any(part.startswith(".") for part in name.split("/")):
         raise UsageError(f"'{escape_for_terminal(name)}' begins with a dot; a kept name must not")
@@ -55,14 +60,21 @@ def parse_kept_name(text: str) -> str:
 
 def typed_name(name: str) -> str:
     """A kept name as users type it: `hf://org/model` for `hf/org/model`."""
+    if is_kept_name(name):
+        return typed_address(name)
     return HF_SCHEME + name.removeprefix(HUB_NAMES) if name.startswith(HUB_NAMES) else name
+
+
+def has_publisher(name: str) -> bool:
+    """Whether a publisher signs a name. A node signs those of the Hub and of catalogs for itself."""
+    return not (name.startswith(HUB_NAMES) or is_kept_name(name))
 
 
 def without_channel(name: str) -> str:
     """Returns `llama` for `llama@canary`, and any other name unchanged. In a Hub name, `@` starts a revision."""
     main, _, channel = name.rpartition("@")
     is_channel = main and channel and "/" not in channel and not main.endswith("/")
-    return main if is_channel and not name.startswith(HUB_NAMES) else name
+    return main if is_channel and has_publisher(name) else name
 
 
 def _main_location(location: Location) -> Location:

@@ -73,15 +73,20 @@ def test_a_xet_v2_repository_loads_through_a_node(ann, hub):
     assert ask(address, f"/{NAME}/resolve/main/{LARGE}", {"Authorization": f"Bearer {READER}"}).status == 302
 
 
-def test_pull_and_keep_say_that_a_file_has_no_sha256(ann, hub):
+def test_the_client_finds_a_pulled_xet_v2_file_in_its_cache(ann, hub):
     add(hub, OLD, is_xet_v2=True)
-    start(ann)
-    for command in ("pull", "keep"):
-        done = ann.run(command, MODEL)
-        assert done.code
-        assert "Xet V2" in done.err
-    assert hub.bytes_sent < 1000
-    ann.ok("pull", MODEL, "--exclude", LARGE)
+    ann.ok("pull", MODEL)
+    hub.bytes_sent, client = (
+        0,
+        hf_client(ann.directory, hub.url, environ={"HF_HUB_CACHE": ann.environ["HF_HUB_CACHE"]}),
+    )
+    client.ok("hf", "download", NAME)
+    client.ok("hf", "download", NAME, "--local-dir", "here")
+    assert content(client.home / "here") == OLD
+    assert hub.bytes_sent == 0
+    hub.is_down = True
+    ann.environ["HF_HUB_OFFLINE"] = "1"
+    assert content(Path(ann.ok("pull", MODEL).out.split()[0]).parent) == OLD
 
 
 @pytest.mark.parametrize("flag", ["--cache-dir", "--local-dir"])

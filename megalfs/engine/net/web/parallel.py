@@ -128,8 +128,10 @@ class RangeThreads(Generic[Job]):
                 self._changed.notify()
 
 
-def read_in_ranges(origin: Origin, size: int, write: Callable[[int, memoryview], object]) -> None:
-    """Reads a whole file of `size` bytes. Blocks. Nothing verifies the bytes, but all ranges must have one ETag.
+def read_in_ranges(
+    origin: Origin, size: int, write: Callable[[int, memoryview], object], *, start: int = 0
+) -> None:
+    """Reads a file of `size` bytes from `start` on. Blocks. No hash is checked, but all ranges must have one ETag.
 
     Args:
         write: called from several threads with an offset and its bytes, in no order. An exception ends the download.
@@ -138,7 +140,7 @@ def read_in_ranges(origin: Origin, size: int, write: Callable[[int, memoryview],
         NoRangeError: the server ignores Range. `Origin.stream` can read such a file.
         MegalfsError: as `Origin.fetch_range`, or a range has failed `RANGE_TRIES` times.
     """
-    _Download(origin, size, write).run()
+    _Download(origin, size, write).run(start)
 
 
 class _Download:
@@ -152,8 +154,7 @@ class _Download:
         self._open = self._writing = 0  # ranges; calls of `write`
         self._error: BaseException | None = None
 
-    def run(self) -> None:
-        at = 0
+    def run(self, at: int) -> None:
         with self._changed:
             try:
                 while self._error is None and (at < self._size or self._open):

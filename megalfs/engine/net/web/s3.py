@@ -81,7 +81,7 @@ class Bucket(Struct, frozen=True):
     url: str
 
     @contextmanager
-    def _asked(self, name: str) -> Iterator[Client]:
+    def asked(self, name: str) -> Iterator[Client]:
         """Yields the client for requests about one object."""
         socks.direct(f"S3 ({self.url})")
         try:
@@ -98,7 +98,7 @@ class Bucket(Struct, frozen=True):
 
     def size_of(self, name: str) -> int | None:
         """The size of an object in bytes; None if it is missing. Raises MegalfsError."""
-        with suppress(NotFoundError), self._asked(name) as client:
+        with suppress(NotFoundError), self.asked(name) as client:
             size: int = client.head_object(**self._at(name))["ContentLength"]
             return size
         return None
@@ -120,7 +120,7 @@ class Bucket(Struct, frozen=True):
             IntegrityError: the file changed during the upload.
             MegalfsError: the bucket did not accept the upload.
         """
-        with path.open("rb") as file, self._asked(str(oid)) as client:
+        with path.open("rb") as file, self.asked(str(oid)) as client:
             # The manifest goes first, since an uploader that finds the blob sends nothing.
             self._write(f"{oid}{MANIFEST_SUFFIX}", manifest)
             client.upload_fileobj(
@@ -163,7 +163,7 @@ class Bucket(Struct, frozen=True):
     def _sign(self, name: str) -> str:
         """Signs a URL. Each result differs, even within one second, since a refused URL is useless."""
         life_s = URL_S - next(_signatures) % 3600
-        with self._asked(name) as client:
+        with self.asked(name) as client:
             return str(client.generate_presigned_url("get_object", self._at(name), ExpiresIn=life_s))
 
     def _manifest(self, oid: Oid) -> Manifest:
@@ -172,7 +172,7 @@ class Bucket(Struct, frozen=True):
 
     def _read(self, name: str, bytes_max: int) -> bytes:
         """Reads a whole object. Raises NotFoundError if it is missing or larger than `bytes_max`."""
-        with self._asked(name) as client:
+        with self.asked(name) as client:
             answer = client.get_object(**self._at(name))
             if answer["ContentLength"] > bytes_max:
                 raise NotFoundError(f"{self.url}/{name} has more than {bytes_max} bytes")
@@ -180,7 +180,7 @@ class Bucket(Struct, frozen=True):
 
     def _write(self, name: str, content: bytes) -> None:
         """Stores a whole object. An answer without an ETag may be a proxy's page, so it proves nothing."""
-        with self._asked(name) as client:
+        with self.asked(name) as client:
             answer = client.put_object(**self._at(name), Body=content)
             if "ETag" not in answer and self.size_of(name) != len(content):
                 raise KeyError("ETag")  # `_mapped` reports missing fields
@@ -200,7 +200,7 @@ class Bucket(Struct, frozen=True):
         found = [self._record(f"{NAMES}/{name}/{key}") for key in keys]
         if not any(found):
             wanted = self._at(f"{NAMES}/{name}/")
-            with self._asked(f"{NAMES}/{name}") as client:
+            with self.asked(f"{NAMES}/{name}") as client:
                 listed = client.list_objects_v2(
                     Bucket=wanted["Bucket"], Prefix=wanted["Key"], Delimiter="/", MaxKeys=PUBLISHERS_MAX
                 )

@@ -224,9 +224,10 @@ class Origin:
             twin._etags, twin._is_one_version = self._etags, True
         return twin
 
-    def demand_one_version(self) -> None:
+    def demand_one_version(self, etag: str = "") -> None:
         """Makes all later twins insist on one ETag. Verified bytes need not, and mirrors behind one name may differ."""
         self._is_one_version = True
+        self._etags = [etag] if etag else self._etags
 
     def size(self) -> int | None:
         """The blob's size in bytes, if the server reports it. Raises the errors of `check_status`.
@@ -241,6 +242,16 @@ class Origin:
         match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
         reported = match[3] if match else response.headers.get("Content-Length", "")
         return int(reported) if reported.isdecimal() and (match or response.status == 200) else None
+
+    def first_byte(self) -> http.client.HTTPResponse:
+        """As `size`, but returns the answer for its headers. An empty file answers with 416."""
+        response = self._open({"Range": "bytes=0-0"})
+        if response.status == 206 and response.length == 1 and self._connection is not None:
+            self._connection.skip_body()
+        self.close()
+        if response.status != 416:
+            check_status(response.status, self.name)
+        return response
 
     def fetch_range(self, offset: int, size: int, total: int) -> http.client.HTTPResponse:
         """Asks for exactly `size` bytes at `offset` of a blob of `total` bytes; the body is unread.

@@ -1,0 +1,43 @@
+"""The one interface of all sources. Each node lists and reads with its own login."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+from msgspec import Struct
+
+from megalfs.engine.net.web.routes import LinkHeaders, Renew, Route
+from megalfs.engine.net.web.webseed import LIMIT_S_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from megalfs.catalogs.core.listing import Entry, Listing
+
+
+class Catalog(Protocol):
+    """The files at one address. Its methods block, and raise MegalfsError."""
+
+    def list(self) -> Listing:
+        """Asks the source. The paths are not checked yet."""
+
+    def link(self, entry: Entry) -> tuple[str, LinkHeaders]:
+        """The URL of an entry, and the headers that fetch exactly its listed version."""
+
+
+class User(Struct, frozen=True):
+    """The user whose logins a catalog uses.
+
+    Attributes:
+        plain_networks: registries there need no TLS.
+    """
+
+    environ: Mapping[str, str]
+    proxies: Mapping[str, str]
+    plain_networks: tuple[str, ...] = ()
+
+    def headers(self, own: Mapping[str, str], *, etag: str = "", renew: Renew | None = None) -> LinkHeaders:
+        """The headers of a link, with this user's proxies. `If-Range` would not do, since S3 ignores it."""
+        route = Route(proxies=self.proxies)
+        sent = {**own, "If-Match": etag} if etag else own
+        return LinkHeaders(sent, route=lambda _: route, renew=renew, pause_s_max=LIMIT_S_MAX)

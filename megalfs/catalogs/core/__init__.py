@@ -1,0 +1,1 @@
+"""Addresses, listings, the manifests of registries, and the leases of a cluster."""

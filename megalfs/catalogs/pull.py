@@ -1,0 +1,197 @@
+"""Pulls one address. Its files are staged, which makes the listing a tree, and the engine gives them their names."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from typing import TYPE_CHECKING
+
+from megalfs.catalogs.opening import open_catalog
+from megalfs.catalogs.staging import Shelf, Staging
+from megalfs.engine.chunk.tree import Tree
+from megalfs.engine.disk.stamp import stamp_of
+from megalfs.engine.disk.target import in_the_way
+from megalfs.engine.net.threads import StopSignal, in_daemon_thread
+from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault, work_tree_fault
+from megalfs.engine.publish.ingest import publish_bytes
+from megalfs.engine.pull.targets import Wanted
+from megalfs.engine.store.blob_access import given
+from megalfs.engine.store.reasons import CLUSTER
+from megalfs.errors import (
+    CancelledByUserError,
+    MegalfsError,
+    PolicyError,
+    SpaceError,
+    TemporaryError,
+    UsageError,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from pathlib import Path
+
+    from megalfs.catalogs.catalog import User
+    from megalfs.catalogs.core.addresses import Address
+    from megalfs.catalogs.core.listing import Listing, Patterns
+    from megalfs.engine.chunk.tree import TreeEntry
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.protocol.tally import Snapshot, Tally
+    from megalfs.engine.pull.conflicts import Conflicts
+    from megalfs.engine.pull.job import Job
+    from megalfs.engine.pull.options import PullOptions, Stage
+    from megalfs.engine.writing.originals import Originals
+
+log = logging.getLogger(__name__)
+
+LISTINGS_MAX = 3
+
+
+async def stage_one_version(
+    staging: Staging, shelf: Shelf, listing: Listing, list_again: Callable[[], Listing], shown: str
+) -> list[TreeEntry]:
+    """Stages a listing. If the source changes meanwhile, it stages the new one, and keeps the files that are equal."""
+    for _ in range(LISTINGS_MAX):
+        try:
+            entries = await staging.run(listing, shelf)
+            if not listing.may_be_torn or (newer := await in_daemon_thread(list_again)).id == listing.id:
+                return entries
+        except (CancelledByUserError, SpaceError):
+            raise
+        except MegalfsError as error:
+            try:
+                newer = await in_daemon_thread(list_again)
+            except MegalfsError:
+                raise error from None
+            if newer.id == listing.id:
+                raise
+        listing = newer
+    raise TemporaryError(f"{shown} keeps changing", hint="pull again when its upload is complete")
+
+
+class CatalogStage:
+    """The `Stage` of a catalog, apart from `run`."""
+
+    def __init__(self, node: PeerNode, staging: Staging) -> None:
+        self.selects: Callable[[str], bool] | None = None
+        self.shelves: list[Shelf] = []
+        self._store = node.store
+        self._staging = staging
+
+    def tally(self) -> Tally:
+        """As `Stage.tally`."""
+        return self._staging.tally()
+
+    def progress(self) -> Snapshot:
+        """As `Stage.progress`."""
+        return self._staging.snapshot()
+
+    def clear(self) -> None:
+        """As `Stage.clear`."""
+        for shelf in self.shelves:
+            shelf.clear(self._store)
+
+    async def wait_until_shared(self) -> None:
+        """As `Stage.wait_until_shared`."""
+        await self._staging.wait_until_shared()
+
+
+class CatalogPull(CatalogStage):
+    """A `SchemePull` that is its own `Stage`, and has no jobs."""
+
+    def __init__(
+        self,
+        node: PeerNode,
+        options: PullOptions,
+        address: Address,
+        user: User,
+        patterns: Patterns,
+        cwd: Path,
+        originals: Originals,
+    ) -> None:
+        self._catalog = open_catalog(address, user)
+        super().__init__(
+            node, Staging(node, options, self._catalog.link, f"{address.scheme}://{address.host}")
+        )
+        self.notes: list[str] = []
+        self.stop = StopSignal()
+        self.stage: Stage | None = self
+        self.selects = patterns.select if patterns.include or patterns.exclude else None
+        self._patterns = patterns
+        self._options = options
+        self._address = address
+        self._originals = originals
+        self._place = (cwd / (options.dest or address.name)).absolute()
+        self._listing: Listing | None = None
+
+    def look_up(self) -> None:
+        """As `SchemePull.look_up`."""
+        name = self._address.name
+        if self._options.dest is None and (name_fault(name) or name.startswith(".")):
+            raise PolicyError(f"the name '{escape_for_terminal(name)}' is refused", hint="give one with -o")
+        whole = self._catalog.list()
+        self._listing = self._chosen(whole)
+        for pattern in () if whole.is_file else self._patterns.unmatched(whole):
+            log.warning("the pattern %r matches no file of %s", pattern, self._address)
+
+    def _list(self) -> Listing:
+        return self._chosen(self._catalog.list())
+
+    def _chosen(self, whole: Listing) -> Listing:
+        listing = whole.checked(str(self._address), self.selects)
+        if listing.is_file or not any(
+            (each / ".git").exists() for each in (self._place, *self._place.parents)
+        ):
+            return listing
+        self.notes = [
+            f"'{escape_for_terminal(each.path)}' is skipped in a git work tree: {fault}"
+            for each in listing.entries
+            if (fault := work_tree_fault(each.path))
+        ]
+        return listing.checked(str(self._address), lambda path: work_tree_fault(path) is None)
+
+    async def run(self, *, is_alone: bool) -> Sequence[Wanted]:
+        """As `Stage.run`."""
+        assert self._listing is not None
+        listing, address, place = self._listing, self._address, self._place
+        if not listing.entries:
+            return []
+        is_inside = await asyncio.to_thread(place.is_dir)  # it may be a mount
+        is_inside |= self._options.is_dest_directory
+        if not (is_alone or is_inside or self._options.dest is None):
+            raise UsageError(
+                f"-o {str(self._options.dest)!r} is not a directory, and there are several TARGETs"
+            )
+        is_nested = self._options.dest is not None and is_inside and (listing.is_file or not is_alone)
+        await self.stop.run(self._refuse_early, listing, place / address.name if is_nested else place)
+        self.shelves = [Shelf.of(each, str(address)) for each in (place.parent, place)]
+        entries = await stage_one_version(
+            self._staging, self.shelves[is_inside], listing, self._list, str(address)
+        )
+        if listing.is_file:
+            return [Wanted(oid=entries[0].oid, name=address.name, size=entries[0].size, reasons=CLUSTER)]
+        tree = await self.stop.run(publish_bytes, self._store, Tree.of(entries).encode(), why=given(CLUSTER))
+        return [Wanted(oid=tree.oid, name=address.name, kind="tree", reasons=CLUSTER)]
+
+    def _refuse_early(self, listing: Listing, place: Path) -> None:
+        """Finds a user's file that cannot be the listed one. The engine checks all paths, but after the download."""
+        for entry in listing.entries if os.path.lexists(place) else ():
+            target = place if listing.is_file else place / entry.path
+            if os.path.isfile(target) and not os.path.islink(target):  # noqa: PTH113, PTH114 - never raise
+                stamp = stamp_of(target)
+                if stamp and entry.size not in {None, stamp.size} and not self._originals.may_replace(target):
+                    raise in_the_way(target)
+
+    def check(self, conflicts: Conflicts, *, is_alone: bool) -> None:
+        """The engine checks the staged files."""
+
+    def begin(self) -> list[Job]:
+        """The engine makes their jobs."""
+        return []
+
+    def snapshot(self) -> Snapshot | None:
+        """`begin` has no progress."""
+        return None
+
+    def finish(self) -> None:
+        """Nothing is left to do."""

@@ -1,0 +1,581 @@
+"""Brings the files of a listing to this disk, and finds their oids. No file has its name before all are here.
+
+    the file is                 so it comes from
+    on this disk                there
+    smaller than 4 MiB          its source
+    known by its oid            the swarm, with its source as an origin
+    known to the cluster        the same, once a member has read it
+    unknown                     its source, under a lease
+
+A file that this node has not read itself must contain a *sample*: 64 KiB that the node has read at the source, with its
+own login. That catches a login which may only list, a repeated ETag, and a manifest that names another private file.
+
+A staged file is hidden beside its destination, and is served to the cluster. The pull then gives it a hard link.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import os
+import secrets
+from collections import defaultdict
+from contextlib import closing, suppress
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from megalfs.catalogs.aliases import AliasLogs, Asking
+from megalfs.catalogs.reading import Read, stream
+from megalfs.engine.chunk.tree import TreeEntry
+from megalfs.engine.disk.claim import STAGED_SUFFIX, is_own_file
+from megalfs.engine.disk.files import map_os_errors, real_path, sync_files, write_atomic
+from megalfs.engine.disk.stamp import Stamp, stamp_of
+from megalfs.engine.disk.written import mark_written
+from megalfs.engine.formats.hostport import HostPort
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.tasks import Tasks, to_the_end
+from megalfs.engine.net.threads import StopSignal, each_in_daemon_thread, in_daemon_thread
+from megalfs.engine.net.web.webseed import Origin
+from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.protocol.tally import Snapshot, Tally
+from megalfs.engine.protocol.topology import Tier
+from megalfs.engine.publish.ingest import publish_many
+from megalfs.engine.pull.blob.blob import Pull
+from megalfs.engine.pull.request import Located, PullRequest
+from megalfs.engine.store.blob_access import given
+from megalfs.engine.store.index import Place
+from megalfs.engine.store.reasons import CLUSTER, NO_SHARE
+from megalfs.engine.writing.partial import register_directory
+from megalfs.errors import CancelledByUserError, IntegrityError, MegalfsError, SpaceError, TemporaryError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+
+    from megalfs.catalogs.core.leases import Known
+    from megalfs.catalogs.core.listing import Entry, Listing
+    from megalfs.engine.formats.manifest_fields import EncodedManifest
+    from megalfs.engine.net.web.routes import LinkHeaders
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.pull.options import PullOptions
+    from megalfs.engine.store.blobs import Store
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+SAMPLE_BYTES = 64 << 10
+SMALL_BYTES = 4 << 20  # a lease would take longer than such a file
+SMALL_AT_ONCE, GROUP_BYTES, GROUP_FILES = 16, 64 << 20, 256
+FILES_AT_ONCE = 4
+PLACES_MAX = 64  # of one blob; a data set may have thousands of equal files
+TRIES_MAX = 3  # of a short request
+LEASE_BEAT_S = 1.0
+LEAVE_S = 1.0
+
+
+class Shelf(Struct, frozen=True):
+    """The place of one address's staged files. Other pulls may use the same directory."""
+
+    directory: Path
+    tag: str
+
+    @classmethod
+    def of(cls, directory: Path, address: str) -> Shelf:
+        """The same for each pull of an address, so that it resumes."""
+        return cls(real_path(directory), hashlib.sha256(os.fsencode(address)).hexdigest()[:8])
+
+    def path(self, name: str) -> Path:
+        """The staged file for an oid or a foreign id."""
+        return self.directory / f".{self.tag}.{name[:32]}{STAGED_SUFFIX}"
+
+    def files(self) -> list[Path]:
+        """All files on it, with the partials of the swarm. Blocks."""
+        with suppress(OSError):
+            names = os.listdir(self.directory)  # noqa: PTH208 - it may have 100,000 files
+            return [
+                self.directory / n
+                for n in names
+                if is_own_file(n) and n.lstrip(".").startswith(f"{self.tag}.")
+            ]
+        return []
+
+    def clear(self, store: Store) -> None:
+        """Removes all files on it, also those of earlier versions. Blocks."""
+        remove_staged(store, self.files())
+
+
+def remove_staged(store: Store, paths: Sequence[Path]) -> None:
+    """Removes staged files, and forgets the blobs that have no other file. Blocks."""
+    for start in range(0, len(paths), GROUP_FILES):
+        with suppress(MegalfsError, OSError), store.index.change():
+            for path in paths[start : start + GROUP_FILES]:
+                _remove(store, path)
+
+
+def _remove(store: Store, path: Path) -> None:
+    before, known = stamp_of(path), store.index.place_at(path)
+    path.unlink(missing_ok=True)
+    if known is None:
+        return
+    store.drop_place(oid := known[0], path)
+    if not (others := list(islice(store.index.each_place(oid), PLACES_MAX))):
+        store.forget(oid)
+    for place in others:  # its hard link has a new ctime now, and would be hashed again
+        if place.stamp == before and (now := stamp_of(place.path)) and place.stamp.is_untouched(now):
+            store.add_place(Place(place.path, now, place.reasons), oid)
+
+
+class _Sample(Struct, frozen=True):
+    """The hash of some bytes at the source. All samples of a large data set would not fit into memory."""
+
+    offset: int
+    size: int
+    digest: bytes
+
+
+class _File(Struct, eq=False):
+    """An entry on its way. `oid` is only a claim until it `is_here`."""
+
+    entry: Entry
+    oid: Oid | None
+    sample: _Sample | None = None
+    is_here: bool = False
+    size: int = 0
+    work: Read | Pull | None = None
+
+
+class Staging:
+    """Stages the listings of one address, one after another. Use it on the event loop."""
+
+    def __init__(
+        self,
+        node: PeerNode,
+        options: PullOptions,
+        link: Callable[[Entry], tuple[str, LinkHeaders]],
+        source: str,
+    ) -> None:
+        """`link` is as `Catalog.link`. `source` names the source in the figures."""
+        self._link = link
+        self._node = node
+        self._options = options
+        self._source = source
+        self._sources = options.sources | node.settings.sources
+        self._uses_lan = node.settings.discover and not (self._sources.peers or self._sources.trackers)
+        self._reasons = CLUSTER if node.settings.share else CLUSTER | NO_SHARE
+        self._logs = AliasLogs(node.store.root)
+        self._asking: Asking | None = None
+        self._shelf = Shelf(Path(), "")
+        self._stop = StopSignal()
+        self._slots = {kind: asyncio.Semaphore(FILES_AT_ONCE) for kind in (Read, Pull)}
+        self._turns = defaultdict[bytes, asyncio.Lock](asyncio.Lock)
+        self._brought: set[bytes] = set()
+        self._running: set[_File] = set()
+        self._tally = Tally()  # of the work that has ended
+        self._bytes_total = self._bytes_here = 0
+
+    # --- figures -------------------------------------------------------------------------------------------------
+
+    def tally(self) -> Tally:
+        """The byte counts so far, without samples."""
+        return Tally.sum([self._tally, *(self._tally_of(each.work) for each in self._running if each.work)])
+
+    def snapshot(self) -> Snapshot:
+        """The progress of the latest listing."""
+        tally, running = self.tally(), [(each, each.work) for each in self._running if each.work]
+        done = sum(
+            w.resumed + w.fetched if isinstance(w, Read) else w.snapshot().bytes_verified for _, w in running
+        )
+        return Snapshot.of(
+            tally,
+            "fetching" if self._bytes_total or running else "finding",
+            total=max(self._bytes_total, self._bytes_here + done),
+            verified=self._bytes_here + done,
+            name=min((each.entry.path for each, _ in running), default=""),
+            peer_count=max(
+                (1 if isinstance(w, Read) else w.snapshot().peer_count for _, w in running), default=0
+            ),
+        )
+
+    def _tally_of(self, work: Read | Pull) -> Tally:
+        if isinstance(work, Pull):
+            return work.tally()
+        return Tally.sum([self._from_source(work.fetched), Tally(bytes_reused=work.resumed)])
+
+    def _from_source(self, size: int) -> Tally:
+        return Tally(by_peer={self._source: size} if size else {}, bytes_origin=size)
+
+    # --- the whole listing -----------------------------------------------------------------------------------------
+
+    def presumed(self, entry: Entry) -> Oid | None:
+        """The oid of an entry, as far as this machine knows it. Blocks."""
+        if entry.oid is not None or entry.foreign_id is None:
+            return entry.oid
+        own = self._logs.own(entry.foreign_id)
+        return own or (self._logs.heard(entry.foreign_id) if self._node.settings.aliases else None)
+
+    def held(self, listing: Listing) -> list[TreeEntry]:
+        """The files that this disk has, without a request to their source. Blocks."""
+        found = ((each, self.presumed(each)) for each in listing.entries)
+        return [
+            TreeEntry(each.path, False, oid, each.size or 0)
+            for each, oid in found
+            if oid and self._holds(oid)
+        ]
+
+    def located(self, entry: Entry) -> Located:
+        """The source of an entry as an origin. Blocks."""
+        url, headers = self._link(entry)
+        return Located(origins={url: headers})
+
+    async def run(self, listing: Listing, shelf: Shelf) -> list[TreeEntry]:
+        """Returns once this disk has each file, in the listing's order.
+
+        Raises:
+            MegalfsError: the files that are staged stay, and the next run resumes.
+        """
+        self._shelf, self._stop = shelf, StopSignal()
+        self._bytes_total, self._bytes_here = sum(each.size or 0 for each in listing.entries), 0
+        files = await in_daemon_thread(self._examine, listing)
+        missing = [each for each in files if not each.is_here]
+        if missing:
+            await self._stop.run(self._prepare, missing)
+        small = [each for each in missing if _is_small(each.entry)]
+        large = [each for each in missing if not _is_small(each.entry)]
+        tasks = Tasks()
+        try:
+            await to_the_end(
+                in_daemon_thread(self._read_small, small, listing.contents), hurry=self._stop.set
+            )
+            if (asking := self._asking_for(large)) is not None:
+                tasks.start(asking.run())
+            await _all_or_none([tasks.start(self._bring(each)) for each in large])
+        finally:
+            await to_the_end(tasks.close())
+            if (
+                self._asking is not None
+            ):  # others wait for the last report, and for the leases of a failed pull
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(LEAVE_S):
+                        await self._asking.round()
+        return [
+            TreeEntry(each.entry.path, False, each.oid, each.size) for each in files if each.oid is not None
+        ]
+
+    async def wait_until_shared(self) -> None:
+        """Returns when no member lacks a file that this node has read. Otherwise it would leave the source twice."""
+        while (asking := self._asking) is not None and asking.lessee.has_read:
+            pause_s = await asking.round()
+            if not asking.is_awaited:
+                return
+            await asyncio.sleep(pause_s)
+
+    def _asking_for(self, files: Sequence[_File]) -> Asking | None:
+        node = self._node
+        is_needed = any(each.entry.foreign_id or each.oid for each in files)
+        if self._asking is None and is_needed and node.settings.aliases and not node.cluster.is_alone:
+            self._asking = Asking(node, self._sources, uses_lan=self._uses_lan)
+        return self._asking
+
+    def _examine(self, listing: Listing) -> list[_File]:
+        """Takes the samples, and finds the files that this disk has. It writes nothing. Blocks."""
+        files = [_File(entry, self.presumed(entry)) for entry in listing.entries]
+
+        def examine(file: _File) -> None:
+            self._stop.go_on()
+            entry = file.entry
+            is_held = file.oid is not None and self._holds(file.oid)
+            if entry.path in listing.contents or entry.size == 0 or (entry.oid or entry.foreign_id) is None:
+                return
+            if is_held or not _is_small(entry):
+                file.sample = _retried(partial(self._sample, entry), self._stop)
+            file.is_here = is_held and self._has_sample(file)
+
+        each_in_daemon_thread(examine, files, at_once=SMALL_AT_ONCE)
+        self._bytes_here = sum(each.size for each in files if each.is_here)
+        return files
+
+    def _holds(self, oid: Oid) -> bool:
+        store, found = self._node.store, self._node.found
+        if store.holds(oid, may_wait=False) or store.recheck(oid, progress=self._stop.go_on):
+            return True
+        return found is not None and found.take_up(oid, self._stop.go_on)
+
+    def _prepare(self, missing: Sequence[_File]) -> None:
+        directory = self._shelf.directory
+        with map_os_errors(f"cannot write in {str(directory)!r}"):
+            existing = next(each for each in (directory, *directory.parents) if each.is_dir())
+            disk, begun = os.statvfs(existing), 0
+            for path in self._shelf.files():
+                with suppress(FileNotFoundError):
+                    begun += 0 if self._node.store.oid_at(path) else path.lstat().st_blocks * 512
+            sizes = {each.oid or each: each.entry.size or 0 for each in missing}
+            if (needed := sum(sizes.values()) - begun) > (free := disk.f_bavail * disk.f_frsize):
+                raise SpaceError(
+                    f"no space in {str(directory)!r}: {needed} bytes are needed, {free} are free",
+                    hint="free some space and run the same command again",
+                )
+            directory.mkdir(parents=True, exist_ok=True)
+            register_directory(self._node.store.root, directory)
+
+    # --- samples ---------------------------------------------------------------------------------------------------
+
+    def origin(self, entry: Entry) -> Origin:
+        """A reader of exactly the listed version of an entry. Blocks."""
+        url, headers = self._link(entry)
+        origin = Origin(url, proxies=self._options.proxies, headers=headers)
+        origin.demand_one_version(entry.etag)
+        return origin
+
+    def _sample(self, entry: Entry) -> _Sample:
+        """A server without ranges can show only the start of a file. Blocks."""
+        if entry.has_ranges and entry.size is not None:
+            content = bytearray(min(SAMPLE_BYTES, entry.size))
+            offset = secrets.randbelow(entry.size - len(content) + 1)
+            with closing(self.origin(entry)) as origin:
+                origin.fill_range(offset, len(content), entry.size)(memoryview(content), lambda _: None)
+        else:
+            offset, content = 0, bytearray()
+            with closing(stream(self.origin(entry), entry)) as blocks:
+                while len(content) < SAMPLE_BYTES and (block := next(blocks, b"")):
+                    content += block
+        return _Sample(offset, len(content), hashlib.sha256(content).digest())
+
+    def _has_sample(self, file: _File) -> bool:
+        """Whether the blob that is claimed for a file has its size and its sample. Sets the size. Blocks."""
+        assert file.oid is not None
+        assert file.sample is not None
+        try:
+            with self._node.store.open(file.oid, may_wait=False) as blob:
+                content, file.size = os.pread(blob.fileno(), file.sample.size, file.sample.offset), blob.size
+        except (MegalfsError, OSError):  # the file has just changed
+            return False
+        if file.entry.size in {None, file.size} and hashlib.sha256(content).digest() == file.sample.digest:
+            return True
+        if file.entry.oid is not None:
+            raise _other_bytes(file.entry)
+        file.oid = None
+        return False
+
+    # --- small files -----------------------------------------------------------------------------------------------
+
+    def _read_small(self, files: Sequence[_File], contents: Mapping[str, bytes]) -> None:
+        def read(file: _File) -> bytes:
+            self._stop.go_on()
+            entry = file.entry
+            content = contents.get(entry.path, None if entry.size else b"")
+            if content is None:
+                content = _retried(lambda: b"".join(stream(self.origin(entry), entry)), self._stop)
+            file.oid, file.size = Oid(hashlib.sha256(content).digest()), len(content)
+            if entry.oid not in {None, file.oid}:
+                raise _other_bytes(entry)
+            return content
+
+        for group in _groups(files):
+            read_now = each_in_daemon_thread(read, group, at_once=SMALL_AT_ONCE)
+            self._stop.go_on()
+            self._store_small(
+                {self._shelf.path(str(f.oid)): each for f, each in zip(group, read_now, strict=True)}
+            )
+            self._logs.put_own((f.entry.foreign_id, f.oid) for f in group if f.entry.foreign_id and f.oid)
+            self._bytes_here += sum(each.size for each in group)
+            size = sum(each.size for each in group if each.entry.path not in contents)
+            self._tally = Tally.sum([self._tally, self._from_source(size)])
+
+    def _store_small(self, contents: Mapping[Path, bytes]) -> None:
+        with map_os_errors(f"cannot write in {str(self._shelf.directory)!r}"):
+            for path, content in contents.items():
+                write_atomic(path, content, mode=0o666)
+                with path.open("rb") as file:
+                    mark_written(file.fileno(), Stamp.of_fd(file.fileno()))
+            if self._node.settings.durable:
+                sync_files(list(contents))
+        list(publish_many(self._node.store, contents, why=given(self._reasons)))
+
+    # --- large files -----------------------------------------------------------------------------------------------
+
+    async def _bring(self, file: _File) -> None:
+        entry, asking = file.entry, self._asking
+        if asking is None or entry.foreign_id is None:
+            if not await self._pull(file, None):
+                await self._read(file, None)
+        else:
+            async with self._turns[entry.foreign_id]:  # equal files of Xet V2 have one id
+                file.oid = file.oid or (self.presumed(entry) if entry.foreign_id in self._brought else None)
+                await self._bring_with(asking, entry.foreign_id, file)
+                self._brought.add(entry.foreign_id)
+        self._bytes_here += file.size
+
+    async def _bring_with(self, asking: Asking, foreign_id: bytes, file: _File) -> None:
+        read: Oid | None = None
+        try:
+            while not file.is_here:
+                is_asked = file.oid is None
+                if (known := await asking.alias(foreign_id) if is_asked else None) is not None:
+                    file.oid = Oid(known.oid)
+                if not await self._pull(file, known):
+                    await self._read(file, foreign_id if is_asked and known is None else None)
+                    read = file.oid if file.is_here else None
+        finally:
+            asking.end(foreign_id, read)
+
+    async def _pull(self, file: _File, known: Known | None) -> bool:
+        """Takes a file by its oid. Returns False if it has none, or that was a wrong alias."""
+        node, entry, oid = self._node, file.entry, file.oid
+        if oid is None or entry.size is None:
+            return False
+        path = self._shelf.path(str(oid))
+        async with self._slots[Pull], node.swarms.turn(oid):
+            try:
+                if not await self._stop.run(self._holds, oid):
+                    await self._swarm(file, oid, known)
+                file.is_here = await self._stop.run(self._has_sample, file)
+            except IntegrityError:
+                await self._stop.run(remove_staged, node.store, [path])
+                if entry.oid is not None:
+                    raise
+        if file.is_here and entry.foreign_id is not None:
+            self._logs.put_heard(entry.foreign_id, oid, node.key.public)
+        elif not file.is_here and entry.oid is None:
+            log.warning("%s is not the file that its ETag stood for; reading it from its source", entry.path)
+            await self._stop.run(remove_staged, node.store, [path])
+        return file.is_here
+
+    async def _swarm(self, file: _File, oid: Oid, known: Known | None) -> None:
+        """Joins the member that has a file, or that has begun it. The first member gets a head start."""
+        asking = None if known is not None and known.port else self._asking
+        tasks, begun = Tasks(), None
+
+        async def report(pull: Pull, asking: Asking) -> None:
+            while not pull.tally().bytes_fetched:  # noqa: ASYNC110 - no event exists
+                await asyncio.sleep(LEASE_BEAT_S)
+            asking.end(oid.raw, oid)
+
+        try:
+            known = known if asking is None else await asking.alias(oid.raw)
+            holders = (HostPort(known.host, known.port),) if known and known.host and known.port else ()
+            located = await in_daemon_thread(self.located, file.entry)
+            pull = Pull(self._node, self._request(file, self._shelf.path(str(oid)), holders, located))
+            if asking is not None and known is None:
+                tasks.start(report(pull, asking))
+            await self._work(file, pull, pull.run())
+            begun = oid if known is None else None
+        finally:
+            await tasks.close()
+            if asking is not None:
+                asking.end(oid.raw, begun)
+
+    def _request(
+        self, file: _File, path: Path, holders: tuple[HostPort, ...], located: Located
+    ) -> PullRequest:
+        assert file.oid is not None
+        return PullRequest(
+            oid=file.oid,
+            target=path,
+            name=file.entry.path.rpartition("/")[2],
+            size=file.entry.size,
+            sources=Sources(peers=holders) | replace(self._sources, origins=()),
+            located=located,
+            uses_lan=self._uses_lan,
+            may_replace=lambda: True,
+            wait_peers_s=self._options.wait_peers_s,
+            wait_lost_s=self._options.wait_lost_s,
+            is_shared=self._node.settings.share,
+            reasons=self._reasons,
+            is_secret=True,
+        )
+
+    async def _read(self, file: _File, lease: bytes | None) -> None:
+        """Reads a file from its source. It returns without the file if another member has its lease after all."""
+        node, entry, asking = self._node, file.entry, self._asking
+        name = entry.foreign_id.hex() if entry.foreign_id else hashlib.sha256(entry.path.encode()).hexdigest()
+        read = Read(
+            entry, partial(self.origin, entry), self._shelf.path(f"r{name}"), node.limits.down(Tier.ORIGIN)
+        )
+
+        def finish(manifest: EncodedManifest) -> Path:
+            if entry.oid not in {None, manifest.oid}:
+                raise _other_bytes(entry)
+            return self._shelf.path(str(manifest.oid))
+
+        def run() -> None:
+            path, manifest, stamp = read.run(finish)
+            reasons = given(self._reasons)(node.store.access, [(str(path), manifest.oid)])[0]
+            node.store.adopt(path, manifest, reasons, stamp=stamp, is_computed=True)
+            self._logs.put_own([(entry.foreign_id, manifest.oid)] if entry.foreign_id else [])
+            file.oid, file.size, file.is_here = manifest.oid, manifest.size, True
+
+        async with self._slots[Read]:
+            tasks = Tasks()
+            try:
+                if asking is not None and lease is not None:
+                    asking.on_lost[lease] = read.stop.set
+                    tasks.start(self._renew(asking, lease, read))
+                await self._work(file, read, to_the_end(in_daemon_thread(run), hurry=read.stop.set))
+            except CancelledByUserError:  # a stopped command cancels the task instead
+                if asking is None or lease is None:
+                    raise
+                asking.end(lease, None)
+            finally:
+                await tasks.close()
+        node.announcer.wake()
+
+    async def _renew(self, asking: Asking, foreign_id: bytes, read: Read) -> None:
+        """Keeps a lease while bytes arrive, and while the whole file is hashed and synced."""
+        try:
+            while True:
+                before = read.fetched
+                await asyncio.sleep(LEASE_BEAT_S)
+                if read.fetched != before or read.is_complete:
+                    asking.lessee.progressed(foreign_id, self._node.now())
+        finally:
+            asking.on_lost.pop(foreign_id, None)
+
+    async def _work(self, file: _File, work: Read | Pull, running: Awaitable[object]) -> None:
+        file.work = work
+        self._running.add(file)
+        try:
+            await running
+        finally:
+            self._running.discard(file)
+            self._tally, file.work = Tally.sum([self._tally, self._tally_of(work)]), None
+
+
+def _is_small(entry: Entry) -> bool:
+    return entry.size is not None and entry.size < SMALL_BYTES
+
+
+def _other_bytes(entry: Entry) -> IntegrityError:
+    return IntegrityError(f"the source has other bytes for {entry.path!r} than its SHA-256 {entry.oid} says")
+
+
+def _groups(files: Iterable[_File]) -> Iterable[list[_File]]:
+    group, size = list[_File](), 0
+    for file in files:
+        group.append(file)
+        size += file.entry.size or 0
+        if size >= GROUP_BYTES or len(group) == GROUP_FILES:
+            yield group
+            group, size = [], 0
+    if group:
+        yield group
+
+
+def _retried(request: Callable[[], T], stop: StopSignal) -> T:
+    for tries in range(1, TRIES_MAX):
+        try:
+            return request()
+        except TemporaryError as error:
+            if not error.is_retryable or stop.wait(tries / 2):
+                raise
+    return request()
+
+
+async def _all_or_none(tasks: Sequence[asyncio.Task[None]]) -> None:
+    """Raises the first error at once. The caller cancels the other tasks."""
+    for task in asyncio.as_completed(tasks):
+        await task

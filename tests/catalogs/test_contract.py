@@ -1,0 +1,214 @@
+"""What every scheme promises: buckets, URLs with and without a hash, registries, Ollama, and the Hub's Xet V2."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from random import Random
+
+from processes import wait_until
+from stand_in_catalogs import Ollama, Source, UrlsWithHashes, XetV2, files_in
+
+SHARD_BYTES = 5 << 20
+SAMPLE_BYTES = 70_000  # 64 KiB of a shard, and its share of the small files
+SHARDS = {f"model-0000{n}-of-00003.safetensors": Random(n).randbytes(SHARD_BYTES) for n in (1, 2, 3)}
+FIRST, SECOND, THIRD = SHARDS
+V1 = SHARDS | {"config.json": b'{"step": 1}', "empty": b""}
+V2 = SHARDS | {"config.json": b'{"step": 2}', THIRD: Random(4).randbytes(SHARD_BYTES)}
+
+
+def pull(node, model, *more):
+    return node.ok("pull", *model.targets, "-o", "out/", *more)
+
+
+def has(node, model) -> bool:
+    """Whether the destination has exactly the model's files, and nothing is left beside it."""
+    assert not list(node.directory.glob(".*.megalfs-*"))
+    return files_in(node.directory / "out") == model.files
+
+
+def sent(source: Source) -> int:
+    """The bytes since the last call."""
+    count, source.server.bytes_sent = source.server.bytes_sent, 0
+    return count
+
+
+def oid(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
+
+
+def test_a_pull_reads_one_copy_and_the_next_one_only_samples(source, ann):
+    model = source.put(V1)
+    done = pull(ann, model, "--json").records[-1]
+    assert has(ann, model)
+    assert 0 <= sent(source) - 3 * SHARD_BYTES < 3 * SAMPLE_BYTES
+    assert 0 <= done["bytes_origin"] - 3 * SHARD_BYTES < 2000
+    assert done["bytes_reused"] == 0
+    inodes = {
+        path: path.stat() for path in (ann.directory / "out").rglob("*") if path.stat().st_size > 1 << 20
+    }
+    assert [each.st_nlink for each in inodes.values()] == [1, 1, 1]
+    assert pull(ann, model, "--json").records[-1]["bytes_reused"] >= 3 * SHARD_BYTES
+    assert sent(source) < 3 * SAMPLE_BYTES
+    assert all(path.stat().st_ino == found.st_ino for path, found in inodes.items())
+    ann.ok("verify")
+
+
+def test_equal_files_are_separate_files(source, ann):
+    model = source.put({"a.bin": V1[FIRST], "b.bin": V1[FIRST]})
+    pull(ann, model)
+    assert has(ann, model)
+    assert {path.stat().st_nlink for path in (ann.directory / "out").rglob("*") if path.is_file()} == {1}
+
+
+def test_a_new_version_fetches_only_its_new_files(source, ann):
+    old = source.put(V1)
+    pull(ann, old)
+    new, _ = source.put(V2), sent(source)
+    pull(ann, new)
+    assert sent(source) < SHARD_BYTES + 3 * SAMPLE_BYTES
+    assert files_in(ann.directory / "out") == (new.files if source.is_directory else old.files | new.files)
+
+
+def test_a_dry_run_lists_the_files_and_reads_none(source, ann):
+    model = source.put(V1)
+    records = pull(ann, model, "--dry-run", "--json").records
+    listed = {each["path"]: each["size"] for record in records for each in record["files"]}
+    assert listed == {path: len(content) for path, content in model.files.items()}
+    assert sent(source) < 2000
+    assert not (ann.directory / "out").exists()
+
+
+def test_include_and_exclude_are_obeyed_or_refused(source, ann):
+    model, flags = source.put(V1), ("--include", "*.safetensors", "--exclude", SECOND)
+    if isinstance(source, Ollama):
+        assert "Ollama needs all" in ann.run("pull", *model.targets, *flags).err
+        return
+    pull(ann, model, *flags)
+    assert files_in(ann.directory / "out") == {each: V1[each] for each in (FIRST, THIRD)}
+    assert sent(source) < 2 * (SHARD_BYTES + SAMPLE_BYTES)
+    pull(ann, model, "--include", "config.json")
+    assert files_in(ann.directory / "out").keys() == {FIRST, THIRD, "config.json"}
+    assert ann.run("pull", *model.targets, "-o", "out/", "--include", "none").code == 3
+
+
+def test_a_killed_pull_shows_progress_and_resumes(source, ann):
+    size, release = 24 << 20, threading.Event()
+    model = source.put({"model.safetensors": Random(5).randbytes(size)})
+    source.server.before_block = lambda offset: (offset < size - (2 << 20) or release.wait(60)) and None
+    running = ann.start("pull", *model.targets, "-o", "out/", "--json")
+
+    def reports() -> list[dict]:
+        return [each for each in running.records if each.get("bytes_verified", 0) >= size // 2]
+
+    # A pull notes its progress once a second.
+    wait_until(lambda: bool(reports()) and reports()[-1]["seconds"] > reports()[0]["seconds"] + 2, "progress")
+    assert size <= reports()[-1]["bytes_total"] < size + 2000
+    running.kill()
+    release.set()
+    assert not [path for path in files_in(ann.directory / "out") if not Path(path).name.startswith(".")]
+    first = sent(source)
+    pull(ann, model)
+    assert has(ann, model)
+    assert first > size // 2 > sent(source) - (2 << 20)
+
+
+def test_an_overwritten_file_is_never_stitched_from_two_versions(source, ann):
+    size = 12 << 20
+    versions = [{"model.safetensors": Random(n).randbytes(size)} for n in (6, 7)]
+    models, once = [source.put(versions[0])], threading.Lock()
+
+    def overwrite(offset: int) -> None:
+        if offset >= size // 2 and once.acquire(blocking=False):
+            models.append(source.put(versions[1]))
+            raise OSError("the connection breaks")
+
+    source.server.before_block = overwrite
+    done = ann.run("pull", *models[0].targets, "-o", "out/", "--wait-peers", "1")
+    if isinstance(source, UrlsWithHashes):  # its address names the version that is gone
+        assert done.code
+        assert not (ann.directory / "out/model.safetensors").exists()
+    else:
+        assert done.code == 0, done.err
+        assert any(has(ann, each) for each in models)
+    assert len(models) == 2
+
+
+def test_a_file_of_the_user_is_not_lost(source, ann):
+    model = source.put(V1)
+    own = ann.directory / "out" / next(path for path, content in model.files.items() if content == V1[FIRST])
+    own.parent.mkdir(parents=True)
+    for content in (b"short", bytes(SHARD_BYTES)):
+        own.write_bytes(content)
+        ann.run("pull", *model.targets, "-o", "out/")
+        assert content in files_in(ann.directory / "out").values()
+    pull(ann, model, "--force")
+    assert own.read_bytes() == V1[FIRST]
+
+
+def test_cold_members_read_one_copy_and_nobody_else_gets_it(source, machine):
+    model = source.put(V1)
+    tracker = machine("tracker").serve("tracker").address
+    members = [machine(name, trackers=tracker) for name in ("ann", "bob", "cy")]
+    pulls = [each.start("pull", *model.targets, "-o", "out/", "--linger", "5m", "--json") for each in members]
+    for running in pulls:
+        wait_until(lambda: '"done"' in running.out or running.process.poll() is not None, "done")  # noqa: B023
+    assert all(has(each, model) for each in members), [each.err for each in pulls]
+    assert sent(source) < 3 * SHARD_BYTES + 9 * SAMPLE_BYTES
+
+    pull(later := machine("later", trackers=tracker), model)
+    assert has(later, model)
+    assert sent(source) < 3 * SAMPLE_BYTES
+
+    denied = machine("denied", trackers=tracker, has_login=False)
+    assert denied.run("pull", *model.targets, "-o", "out/").code == 7
+    assert not any(files_in(denied.directory / "out").values())
+
+    holder = later.serve("node", "start").address
+    pull(machine("neighbour", peers=holder), model)
+    assert sent(source) < 3 * SAMPLE_BYTES, "it needs no tracker"
+
+    stranger = machine("stranger", cluster_secret="", trackers=tracker)
+    for content in (V1[FIRST], V1["config.json"]):
+        assert stranger.run("pull", oid(content), "--peer", holder, "--wait-peers", "200ms").code
+    pull(stranger, model, "--peer", holder)
+    assert sent(source) >= 3 * SHARD_BYTES
+
+
+def test_keep_follows_versions_for_the_cluster_only(source, machine, quick_rest):
+    name = "model.safetensors"
+    model = source.put({name: V1[THIRD]})
+    ann = machine("ann", catalogs=source.prefix)
+    ann.environ |= quick_rest
+    node = ann.serve("node", "start")
+    path = Path(ann.ok("keep", *model.targets).out.strip())
+    assert files_in(path) == model.files
+    assert sent(source) < SHARD_BYTES + SAMPLE_BYTES
+    stranger = machine("stranger", cluster_secret="")
+    assert stranger.run("pull", oid(V1[THIRD]), "--peer", node.address, "--wait-peers", "200ms").code
+    machine("bob").ok("pull", oid(V1[THIRD]), "--peer", node.address)
+    assert path.name in ann.ok("fleet", "--json").out
+
+    newer = source.put({name: V2[THIRD]})
+    if isinstance(source, XetV2):  # a node asks the Hub once a minute
+        node.stop()
+        ann.serve("node", "start")
+    wait_until(
+        lambda: files_in(Path(ann.ok("keep", *newer.targets).out.strip())) == newer.files, "the new version"
+    )
+    assert not list(ann.root.rglob("*.megalfs-staged"))
+    assert not any(each.stat().st_mode & 0o222 for each in path.rglob("*") if each.is_file())
+    ann.ok("drop", *model.targets)
+    wait_until(lambda: not path.exists(), "the name is gone")
+
+
+def test_python_pulls_too(source, ann):
+    model = source.put(V1)
+    code = "import megalfs, sys; megalfs.pull(sys.argv[2:], 'out/', root=sys.argv[1])"
+    subprocess.run(
+        [sys.executable, "-c", code, ann.root, *model.targets], cwd=ann.directory, env=ann.environ, check=True
+    )
+    assert has(ann, model)

@@ -1,0 +1,280 @@
+"""Sources that list hostile paths, false sizes or archives, that change during a pull, or whose ETags mislead."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import sys
+import threading
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+from processes import wait_until
+from stand_in_catalogs import NOW, digest, files_in
+
+from megalfs.catalogs.aliases import AliasLogs
+from megalfs.engine.store.root import Root
+
+SIZE = 5 << 20
+OLD, NEW = (Random(n).randbytes(SIZE) for n in (1, 2))
+TITLE, PLAIN = "org.opencontainers.image.title", "application/octet-stream"
+
+
+def only(*schemes: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("source", schemes, indirect=True)
+
+
+def refused(node, *targets: str, code: int = 10) -> str:
+    """The message of a pull that has written nothing."""
+    (here := node.directory / "here").mkdir(exist_ok=True)
+    done = node.run("pull", *targets, "--wait-peers", "100ms", cwd=here)
+    assert done.code == code, done.err
+    assert not list(here.iterdir())
+    return done.err
+
+
+@only("s3", "oci")
+def test_hostile_paths_are_refused_before_any_write(source, ann):
+    for paths in (["../../x"], ["/etc/x"], [".git/config"], ["A", "a"], ["a", "a/b"], ["a\nb"], ["a\x1b[2J"]):
+        said = refused(ann, *source.put({"fine": b"1"} | dict.fromkeys(paths, b"2")).targets)
+        assert "is refused" in said
+        assert "\x1b" not in said
+    assert source.server.bytes_sent < 10_000
+    ann.ok("pull", *source.put({"fine": b"1", ".git/config": b"2"}).targets, "--exclude", ".git/")
+    assert files_in(ann.directory / "llama") == {"fine": b"1"}
+
+
+@only("oci")
+def test_archives_images_and_false_sizes_are_refused_before_any_write(source, ann):
+    def layer(kind: str = PLAIN, notes: dict[str, str] | None = None, content: bytes = b"12345") -> dict:
+        return source.layer(content, kind, {TITLE: "a"} | (notes or {}))
+
+    image = source.layer(b"{}", "application/vnd.oci.image.config.v1+json")
+    for fields, code, text in [
+        ({"layers": [layer(notes={"io.deis.oras.content.unpack": "true"})]}, 10, "unpacks none"),
+        ({"layers": [layer("application/vnd.cncf.model.weight.v1.tar+zstd")]}, 10, "unpacks none"),
+        ({"layers": [source.layer(b"1", "tar+gzip")], "config": image}, 10, "container image"),
+        ({"layers": [source.layer(b"1", "application/vnd.ollama.image.model")]}, 10, "ollama://"),
+        ({"manifests": []}, 10, "is an index"),
+        ({"layers": [layer() | {"digest": "sha512:00"}]}, 10, "no SHA-256"),
+        ({"layers": [layer() | {"size": -1}]}, 10, "its size is false"),
+        ({"layers": [layer() | {"size": 1 << 45}]}, 5, "a size other than"),
+        ({"layers": [layer() | {"size": 4}]}, 5, "5 bytes instead of 4"),
+        ({"layers": [layer(content=OLD) | {"size": SIZE - 1}]}, 5, ""),
+        ({"layers": [layer(), layer(notes={TITLE: "b"}) | {"size": 6}]}, 10, "two sizes"),
+    ]:
+        source.tag(**fields)
+        assert text in refused(ann, f"{source.prefix}/llama:v1", code=code), fields
+
+
+@only("oci")
+def test_a_manifest_must_have_the_digest_of_its_address(source, ann):
+    source.put({"a": b"1"})
+    manifests = "/v2/team/llama/manifests"
+    manifest = source.server.files[f"{manifests}/v1"].content
+    source.server.put(f"{manifests}/{digest(b'other')}", manifest)
+    assert "another manifest" in refused(ann, f"{source.prefix}/llama@{digest(b'other')}", code=4)
+    ann.ok("pull", f"{source.prefix}/llama@{digest(manifest)}")
+
+
+@only("oci")
+@pytest.mark.parametrize("secret", [b"a small secret", OLD], ids=["small", "large"])
+def test_a_manifest_cannot_name_a_file_that_only_this_machine_has(source, ann, secret):
+    (ann.directory / "secret").write_bytes(secret)
+    ann.ok("publish", "secret")
+    targets, blob = source.put({"a": secret}).targets, f"/v2/team/llama/blobs/{digest(secret)}"
+    del source.server.files[blob]
+    refused(ann, *targets, code=3)
+    source.server.put(blob, bytes(len(secret)))
+    assert "other bytes" in refused(ann, *targets, code=4)
+
+
+@only("s3")
+def test_keys_and_prefixes_mean_what_they_do_for_other_tools(source, ann):
+    files = {"a b+c%20?.txt": b"1", "sub/é.bin": b"2", "sub2/x": b"3", "folder/": b""}
+    source.put(files)
+    ann.ok("pull", "s3://models/llama")
+    assert files_in(ann.directory / "llama") == {path: each for path, each in files.items() if each}
+    ann.ok("pull", "s3://models/llama/sub", "-o", "part")
+    assert files_in(ann.directory / "part") == {"é.bin": b"2"}
+    assert ann.ok("pull", "s3://models/llama/sub2/x").out == f"{ann.directory}/x\n"
+    assert ann.ok("pull", "s3://models/llama/a b+c%20?.txt", "-o", "-").out == "1"
+    assert "has no files" in refused(ann, "s3://models/other/", code=3)
+
+
+@only("s3")
+def test_files_that_would_configure_git_are_skipped_in_a_work_tree(source, ann):
+    (ann.directory / ".git").mkdir()
+    assert "skipped" in ann.ok("pull", *source.put({"a": b"1", ".gitattributes": b"2"}).targets).err
+    assert files_in(ann.directory / "llama") == {"a": b"1"}
+
+
+@only("s3")
+def test_a_pull_ends_with_the_shards_of_one_listing(source, ann):
+    """The second shard is read whole before the upload replaces it, so only a new listing shows the change."""
+    model, once = source.put({"1.bin": OLD, "2.bin": b"old"}), threading.Lock()
+    source.server.before_block = lambda _: (
+        once.acquire(blocking=False) and source.put({"1.bin": OLD, "2.bin": b"new"})
+    )
+    ann.ok("pull", *model.targets)
+    assert files_in(ann.directory / "llama") == {"1.bin": OLD, "2.bin": b"new"}
+    assert source.server.bytes_sent < SIZE + 200_000
+
+
+@only("https")
+def test_a_server_that_ignores_if_match_gives_no_mixture(source, ann):
+    model, once = source.put({"m.bin": OLD * 3}), threading.Lock()
+
+    def overwrite(offset: int) -> None:
+        if offset > SIZE and once.acquire(blocking=False):
+            source.put({"m.bin": NEW * 3})
+            raise OSError("the connection breaks")
+
+    source.server.obeys_if_match, source.server.before_block = False, overwrite
+    ann.ok("pull", *model.targets)
+    assert (ann.directory / "m.bin").read_bytes() == NEW * 3
+
+
+@only("https")
+@pytest.mark.parametrize("etag", ["", 'W/"weak"', '"strong"'])
+def test_a_server_without_ranges_is_read_in_one_stream(source, machine, etag):
+    [url], server = source.put({"m.bin": OLD}).targets, source.server
+    server.has_ranges, server.files["/llama/m.bin"] = False, replace(server.files["/llama/m.bin"], etag=etag)
+    ann = machine("ann", catalogs=source.prefix)
+    ann.ok("pull", url)
+    ann.ok("pull", f"{url}#{digest(OLD).replace(':', '=')}", "-o", "again", "--root", "other")
+    assert (ann.directory / "m.bin").read_bytes() == (ann.directory / "again").read_bytes() == OLD
+    if not etag:
+        ann.serve("node", "start")
+        assert "names no version" in ann.run("keep", url).err
+
+
+@only("https")
+def test_a_web_page_is_not_taken_for_a_model(source, ann):
+    [url], files = source.put({"m.gguf": b"<html>"}).targets, source.server.files
+    files["/llama/m.gguf"] = replace(files["/llama/m.gguf"], kind="text/html; charset=utf-8")
+    assert "is a web page" in refused(ann, url)
+
+
+@only("https")
+def test_a_repeated_etag_does_not_bring_back_the_old_file(source, machine):
+    [url], files = source.put({"m.bin": OLD}).targets, source.server.files
+    ann = machine("ann")
+    ann.ok("pull", url)
+    files["/llama/m.bin"] = replace(files["/llama/m.bin"], content=NEW)
+    bob = machine("bob", peers=ann.serve("node", "start").address)
+    for node in (bob, ann):
+        node.ok("pull", url)
+        assert (node.directory / "m.bin").read_bytes() == NEW
+
+
+@only("https")
+def test_only_members_are_believed_and_only_with_aliases(source, machine):
+    """A sample would hardly find the one wrong byte."""
+    [url], false = source.put({"m.bin": OLD}).targets, bytes([OLD[0] ^ 1]) + OLD[1:]
+    liar = machine("liar")
+    liar.ok("pull", url)
+    (liar.directory / "false").write_bytes(false)
+    liar.ok("publish", "false")
+    root = Root.open(liar.root, create=False)
+    [foreign_id] = (root.host / "reads-1.log").read_text().split()[:1]
+    AliasLogs(root).put_own([(bytes.fromhex(foreign_id), hashlib.sha256(false).hexdigest())])
+    peer = liar.serve("node", "start").address
+    for name, settings, expected in (
+        ("member", {}, false),
+        ("careful", {"aliases": "false"}, OLD),
+        ("stranger", {"cluster_secret": ""}, OLD),
+    ):
+        (node := machine(name, peers=peer, **settings)).ok("pull", url)
+        assert (node.directory / "m.bin").read_bytes() == expected, name
+
+
+@only("s3")
+def test_keep_lends_the_login_only_below_the_allowed_prefixes(source, machine):
+    source.put({"a": b"1", "sub/b": b"2"})
+    ann = machine("ann", catalogs="s3://models/lla s3://model s3://models/llama/sub")
+    ann.serve("node", "start")
+    for target in ("s3://models/llama/", "s3/models/llama@latest", "s3://models/llama/sub/../a"):
+        assert ann.run("keep", target).code in {2, 10}
+    assert source.server.bytes_sent == 0
+    assert "setting catalogs" in ann.run("keep", "s3://models/llama").err
+    assert files_in(Path(ann.ok("keep", "s3://models/llama/sub/").out.strip())) == {"b": b"2"}
+
+
+@only("s3")
+def test_keep_waits_for_an_upload_and_survives_a_restart(source, machine, quick_rest):
+    first, second = (f"model-0000{n}-of-00002.safetensors" for n in (1, 2))
+    index = {"model.safetensors.index.json": b'{"weight_map": {"a": "extra.safetensors"}}'}
+    [address], source.server.modified = source.put({first: OLD}).targets, NOW
+    ann = machine("ann", keep=address)
+    ann.environ |= quick_rest
+    node, path = ann.serve("node", "start"), ann.root / "models/s3/models/llama@latest"
+    wait_until(lambda: "only 1 of the 2 files" in ann.ok("keep").out, "it waits")
+    source.put({first: OLD, second: NEW} | index)
+    wait_until(lambda: "that are not there" in ann.ok("keep").out, "it waits for the index's files")
+    assert not path.exists()
+    model = source.put({first: OLD, second: NEW, "extra.safetensors": b"1"} | index)
+    assert files_in(Path(ann.ok("keep", address).out.strip())) == model.files
+
+    node.stop()
+    del ann.environ["PYTHONPATH"]  # a known version needs no rest of a minute
+    source.server.bytes_sent = 0
+    ann.serve("node", "start")
+    assert ann.ok("keep", address).err == ""
+    assert source.server.bytes_sent < 200_000
+
+
+@only("oci")
+def test_keep_fetches_nothing_beyond_its_quota(source, machine):
+    ann = machine("ann", catalogs=source.prefix, keep_quota="8M")
+    ann.serve("node", "start")
+    done = ann.run("keep", *source.put({"1": OLD, "2": NEW}).targets)
+    assert (done.code, "keep_quota" in done.err) == (6, True)
+    assert source.server.bytes_sent < 10_000
+
+
+@only("ollama")
+def test_the_blobs_of_ollama_are_verified_reused_and_stay_the_users(source, machine):
+    model, ann = source.put({"good": OLD, "bad": NEW}), machine("ann")
+    (blobs := ann.directory / ".ollama/models/blobs").mkdir(parents=True)
+    (good := blobs / digest(OLD).replace(":", "-")).write_bytes(OLD)
+    (blobs / digest(NEW).replace(":", "-")).write_bytes(bytes(SIZE))
+    before = good.stat()
+    ann.ok("pull", *model.targets)
+    assert files_in(blobs.parent).items() >= model.files.items()
+    assert source.server.bytes_sent < SIZE + 200_000
+    machine("bob").ok("pull", digest(OLD), "--peer", (node := ann.serve("node", "start")).address)
+    node.stop()
+    ann.run("rm", digest(OLD))
+    ann.ok("gc")
+    assert (good.stat().st_ino, good.stat().st_mode, good.read_bytes()) == (
+        before.st_ino,
+        before.st_mode,
+        OLD,
+    )
+
+
+@only("https")
+def test_a_pull_imports_only_its_own_scheme(source, ann):
+    def imported(target: str) -> str:
+        command = [
+            sys.executable,
+            "-X",
+            "importtime",
+            "-m",
+            "megalfs",
+            "pull",
+            target,
+            "--wait-peers",
+            "10ms",
+        ]
+        return subprocess.run(
+            command, cwd=ann.directory, env=ann.environ, capture_output=True, text=True, check=False
+        ).stderr
+
+    assert "megalfs.catalogs" not in imported("0" * 64)
+    modules = imported(*source.put({"a": b"1"}).targets)
+    assert "megalfs.catalogs.urls" in modules
+    assert not any(each in modules for each in ("boto", "catalogs.registries", "catalogs.ollama"))
