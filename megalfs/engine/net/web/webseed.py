@@ -18,6 +18,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from urllib.parse import quote
 
 from megalfs.engine.formats.ids import Oid
@@ -53,6 +54,7 @@ SIGN_S = 0.5
 RESUME_BYTES_MIN = 4 << 10  # a connection that broke after fewer bytes is not resumed at once
 ANSWER_BYTES_MAX = 50_000_000_000  # CloudFront, the Hub's CDN, answers 400 to a request for more
 PART_BYTES = 1 << 30  # the length of the ranges in which a larger file is read
+TURN_S, NEAR_S = 0.1, 0.005
 EXPIRED = frozenset({400, 401, 403, 404, 410, 618})  # the statuses of an expired signed URL; 618 is GitHub's
 # Other connections may have used up a new link, so retry. A link that always fails will not recover.
 RENEWALS_MAX = 4
@@ -167,6 +169,24 @@ def _total_of(response: http.client.HTTPResponse, at: int) -> int | None:
     return None if response.length is None else at + response.length
 
 
+class _Goals:
+    """The redirects' targets that have failed. Twins share them, so that only one asks for an expired URL."""
+
+    def __init__(self) -> None:
+        self.failed: set[str] = set()
+        self._asking = threading.Lock()
+
+    @contextmanager
+    def turn(self, round_trip_s: float) -> Iterator[None]:
+        """Waits briefly for the answer to a twin's request, unless the server is far."""
+        has_turn = self._asking.acquire(timeout=TURN_S if round_trip_s < NEAR_S else 0)
+        try:
+            yield
+        finally:
+            if has_turn:
+                self._asking.release()
+
+
 class Origin:
     """One blob at one plain HTTP server, over one kept-alive connection. Not shared between threads."""
 
@@ -197,7 +217,7 @@ class Origin:
         self._renewals = 0  # since the last successful response
         # The target of the last redirect, and the headers for it.
         self._goal: tuple[str, dict[str, str]] | None = None
-        self._failed_goals: set[str] = set()  # shared with twins, so that only one asks for an expired URL
+        self._goals = _Goals()
         self._connection: HttpConnection | None = None
         self._read_bytes = READ_BYTES_FIRST  # follows the speed of the connection
         self._etags: list[str] = []  # the first one that the server sent
@@ -219,7 +239,7 @@ class Origin:
             may_pause=self._may_pause,
             share=self.share,
         )
-        twin._goal, twin._failed_goals = self._goal, self._failed_goals
+        twin._goal, twin._goals = self._goal, self._goals
         if self._is_one_version:
             twin._etags, twin._is_one_version = self._etags, True
         return twin
@@ -456,11 +476,12 @@ class Origin:
         """Sends the request to the last redirect's target. If that fails, falls back to the original URL."""
         if self._goal is not None:
             goal, self._goal = self._goal, None
-            if goal[0] not in self._failed_goals:
-                response = self._walk(*goal, headers)
-                if response.status < 400 or response.status in {416, 429, 503}:  # a new URL is no better
-                    return response
-                self._failed_goals.add(goal[0])
+            with self._goals.turn(self.share.pipe().round_trip_s):
+                if goal[0] not in self._goals.failed:
+                    response = self._walk(*goal, headers)
+                    if response.status < 400 or response.status in {416, 429, 503}:  # a new URL is no better
+                        return response
+                    self._goals.failed.add(goal[0])
             self.close()
         response = self._walk(signed(self._at), self._headers, headers)
         while response.status in EXPIRED and self._link.renew is not None and self._renewals < RENEWALS_MAX:
@@ -492,7 +513,7 @@ class Origin:
             if response.status not in {301, 302, 303, 307, 308} or self._private is not None:
                 self._goal = None if url == self._at or response.status >= 400 else (url, own)
                 if self._goal is not None:
-                    self._failed_goals.discard(url)
+                    self._goals.failed.discard(url)
                 return response
             url, own = follow(url, response.headers.get("Location", ""), own)
             self._connection.skip_body()
