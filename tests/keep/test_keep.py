@@ -275,7 +275,8 @@ def test_keep_gives_a_hint_that_works_and_logs_its_progress(
     refused = gpu.run("keep", "m")
     assert refused.code == 10
     assert "megalfs node reload" in refused.err
-    gpu.ok(*re.findall(r"if you trust that key: megalfs ([^;]+)", refused.err)[0].split())
+    for command in re.findall(r"if you trust that key: ([^;\n]+)", refused.err)[0].split(" && "):
+        gpu.ok(*command.removeprefix("megalfs ").split())
     monkeypatch.setattr(keep, "LINE_INTERVAL_S", 0.0)
 
     def logs_progress() -> bool:

@@ -16,6 +16,7 @@ from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.session import Session
 from megalfs.engine.protocol.messages import Answer, Call, Refuse
+from megalfs.engine.protocol.pipe import Pipe
 from megalfs.engine.pull.blob.offers import ask_offers
 from megalfs.engine.swarm.calls import ANSWER_S_MAX, OPEN_BYTES_MAX, Asker, Calls
 from megalfs.engine.swarm.questions import Held, HeldManifest
@@ -40,6 +41,7 @@ class Line:
     key = cast(Any, None)
     hello = SimpleNamespace(instance=b"")
     host = "127.0.0.1"
+    pipe = Pipe()
 
     def __init__(self) -> None:
         self.sent: list[Any] = []

@@ -240,6 +240,13 @@ def hub():
 
 
 @pytest.fixture
+def megalfs(tmp_path):
+    """The common fixture needs the `new_node` that this file replaces."""
+    with closing(Megalfs(tmp_path / "alice")) as machine:
+        yield machine
+
+
+@pytest.fixture
 def endpoint(megalfs, hub):
     megalfs.environ["MEGALFS_HUB_UPSTREAM"] = hub.url
     return f"http://{megalfs.serve('node', 'start').address}"

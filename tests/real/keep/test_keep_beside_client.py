@@ -18,7 +18,6 @@ from megalfs.engine.net.limiter import RateLimiter
 
 ann, hub = test_users_files.ann, test_users_files.hub
 WEIGHTS = Random(1).randbytes(48_000_000)
-SLOW = RateLimiter(500_000)
 EARLY = 1000  # an offset
 
 
@@ -26,12 +25,15 @@ EARLY = 1000  # an offset
 def node(ann, hub):
     """The Hub is slow after the first megabytes, until a test calls `hurry`."""
     hub.add(NAME, {LARGE: WEIGHTS})
-    hub.before_block = lambda offset: offset > 8_000_000 and SLOW.wait(BLOCK_BYTES, Event())
+    slow, hub.hurried = RateLimiter(500_000), Event()
+    hub.before_block = lambda offset: offset > 8_000_000 and slow.wait(BLOCK_BYTES, hub.hurried)
     return start(ann)
 
 
 def hurry(hub):
+    """Wakes the waiting connections too. A pull would request the end of a lagging one's range again."""
     hub.before_block = lambda _: None
+    hub.hurried.set()
 
 
 def get(node, offset=0, **headers):
