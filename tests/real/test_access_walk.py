@@ -51,9 +51,14 @@ class Model:
     were_private: set[str] = field(default_factory=set)
     closed_by: dict[str, str] = field(default_factory=dict)  # the single file that made a blob private
 
-    def above(self, path: str) -> str:
+    def above(self, path: str, *, skips_opened: bool = False) -> str:
         """The nearest path with a list, if that is private."""
-        nearest = max((each for each in self.lists if is_below(path, each)), key=len, default="")
+        paths = [
+            x
+            for x, keys in self.lists.items()
+            if is_below(path, x) and not (skips_opened and keys == EVERYONE)
+        ]
+        nearest = max(paths, key=len, default="")
         return nearest if self.lists.get(nearest) != EVERYONE else ""
 
     def readers(self, blob: str, *, is_sure: bool) -> Names:
@@ -78,16 +83,19 @@ class Model:
             grant.is_sure &= path != file
         self.disk = {each: held for each, held in (self.disk | {file: blob}).items() if held}
 
+    def close_below(self, path: str) -> None:
+        """Forgets the paths that were opened."""
+        self.lists = {x: keys for x, keys in self.lists.items() if keys != EVERYONE or not is_below(x, path)}
+
     def publish(self, path: str, names: Names, files: list[str]) -> None:
-        if names and names != EVERYONE:  # it closes what was opened below it
-            self.lists = {
-                x: keys for x, keys in self.lists.items() if keys != EVERYONE or not is_below(x, path)
-            }
+        if names and names != EVERYONE:
+            self.close_below(path)
         self.lists |= {path: names} if names and (names != EVERYONE or self.above(path)) else {}
         for (file, _), grant in self.grants.items():  # earlier versions gain no reader
             grant.is_sure &= not names or file in files or not is_below(file, path)
         for file in files:
-            blob, private = self.disk[file], {self.above(file), self.above(path)} - {""}
+            blob = self.disk[file]
+            private = {self.above(each, skips_opened=names != EVERYONE) for each in (file, path)} - {""}
             for source in private:
                 self.give(file, source, self.lists[source])
             if file in private:
@@ -189,8 +197,10 @@ class Walk:
         left_out = [each for each in model.left_out if is_below(each, path)]
         files = [x for x in FILES if x in model.disk and is_below(x, path)]
         files = [x for x in files if not any(is_below(x, each) for each in left_out)]
-        assert done.code == 0 or not files, done.err
-        if done.code == 0 and path not in FILES:
+        if done.code:
+            assert not files, done.err
+            return
+        if path not in FILES:
             tree = self.label((self.ann.root / "blobs" / str(done.records[0]["oid"])).read_bytes())
             self.steps.append(f"  its list is {tree}")
             files.append(f"{path}/#{tree}")
@@ -306,14 +316,16 @@ SEEDS = [*range(2), *(pytest.param(each, marks=pytest.mark.long) for each in ran
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_blob_leaks_and_no_reader_is_locked_out(seed: int, tmp_path: Path) -> None:
     with StandInHub().running() as hub, closing(Walk(tmp_path, seed, hub)) as walk:
-        new = walk.ann.environ
-        walk.restart(old := new | {"PYTHONPATH": str(install((FIRST, LAST)[seed % 2]))})
+        new, release = walk.ann.environ, (FIRST, LAST)[seed % 2]
+        walk.restart(old := new | {"PYTHONPATH": str(install(release))})
         for file in FILES:
             walk.put(file, walk.new_blob())
         walk.publish("a")
         walk.publish("b")
         for step in (walk.pull, walk.pull_model, walk.share):
             step()
+        if release == FIRST:
+            walk.gated.clear()  # these follow `allow_keys` only after another pull; see docs/upgrades.md
 
         walk.restart(new)
         walk.check()
@@ -326,9 +338,12 @@ def test_no_blob_leaks_and_no_reader_is_locked_out(seed: int, tmp_path: Path) ->
 
         walk.stop()
         walk.type("repair", "--downgrade")
-        for environ in (old, new):
-            walk.restart(environ)
-            walk.check(is_old=environ is old)
+        walk.restart(old)
+        walk.check(is_old=True)
+        for top in "ab":
+            walk.model.close_below(top)  # the releases do not record which paths were opened
+        walk.restart(new)
+        walk.check()
 
         walk.restart(new | {"MEGALFS_ALLOW_KEYS": key_of("cat")})
         assert walk.node
