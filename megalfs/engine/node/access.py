@@ -107,7 +107,17 @@ class NodeAccess:
 
     def readers_of(self, *oids: Oid) -> frozenset[NodeKey] | None:
         """The list for a receiver of these blobs: the keys that may read them all. None if all are public."""
-        found = self._audiences(oids)
+        return self._list_for(oids, self._audiences(oids))
+
+    def readable_with_list(
+        self, key: NodeKey | None, oids: Iterable[Oid]
+    ) -> tuple[list[Oid], frozenset[NodeKey] | None]:
+        """The result of `readable`, and `readers_of` those blobs, from one lookup."""
+        found = self._audiences(oids := list(oids))
+        allowed = oids if self._cluster.has(key) else _admitted(key, oids, found, NOBODY)
+        return allowed, self._list_for(allowed, found)
+
+    def _list_for(self, oids: Iterable[Oid], found: Mapping[Oid, Readers]) -> frozenset[NodeKey] | None:
         keys = common({found.get(oid, NOBODY) for oid in oids})
         # Our own key is always on it, since a receiver takes an empty list for public.
         return None if keys is EVERYONE else frozenset({self._own, *map(_key_of, keys)})

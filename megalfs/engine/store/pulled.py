@@ -58,7 +58,9 @@ class PulledLog:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._log = KeyLog(store.root.host / PULLED_LOG)
-        self._expected: list[tuple[Path, Oid, int | None]] = []  # with the mtime of the file that was there
+        self._expected: list[
+            tuple[bytes, str, int | None]
+        ] = []  # path, key, mtime of the file that was there
 
     def begin(self) -> None:
         """Creates the log. Call it before a pull records any file that it has only found equal."""
@@ -69,8 +71,12 @@ class PulledLog:
 
     def expect(self, files: Sequence[tuple[Path, Oid]], *, are_absent: bool = False) -> None:
         """Notes files that are about to be written."""
-        self._expected += [(path, oid, None if are_absent else _mtime_ns(path)) for path, oid in files]
-        self._put((_key(path, oid.raw), _COMING) for path, oid in files)
+        new = [
+            (name := os.fsencode(str(path)), _key(name, oid.raw), None if are_absent else _mtime_ns(name))
+            for path, oid in files
+        ]
+        self._expected += new
+        self._put((key, _COMING) for _, key, _ in new)
 
     def end(self) -> None:
         """Adds the times of the expected files, and withdraws the notes of those that have not come."""
@@ -78,8 +84,8 @@ class PulledLog:
         if not expected:
             return
         self._put(
-            (_key(path, oid.raw), "" if (now := _mtime_ns(path)) is None or now == before else _word(now))
-            for path, oid, before in expected
+            (key, "" if (now := _mtime_ns(path)) is None or now == before else _word(now))
+            for path, key, before in expected
         )
         with suppress(OSError, MegalfsError):
             size = self._log.path.stat().st_size
@@ -159,7 +165,7 @@ def _word(mtime_ns: int) -> str:
     return f"{mtime_ns & _TIME_MASK:x}"
 
 
-def _mtime_ns(path: Path) -> int | None:
+def _mtime_ns(path: bytes) -> int | None:
     try:
         return Stamp.of(os.lstat(path)).mtime_ns
     except OSError:

@@ -15,6 +15,7 @@ from nodes import get, keeper, place, running, states, until, url
 from stand_in_hub import StandInHub, example
 
 from megalfs.engine.chunk.growing import Growing
+from megalfs.engine.node.http import routes
 from megalfs.engine.node.http.routes import Routes
 from megalfs.engine.node.reload import apply
 from megalfs.engine.protocol.messages import Join, PeerAddress, PeerExchange
@@ -226,6 +227,29 @@ def test_a_private_file_gets_the_same_answer_as_a_missing_one(play, secret, meth
         private = await get(ann, path.format(str(OID)), method=method)
         assert (private.status, private.body) == (missing.status, missing.body)
 
+    play(story)
+
+
+def test_a_running_bulk_answer_leaves_out_a_file_that_turns_private(play, tmp_path, monkeypatch):
+    contents = [Random(number).randbytes(500_000) for number in range(2)]
+    read_blobs = routes.read_blobs
+
+    def closing_the_second(store, *more):
+        blocks = read_blobs(store, *more)
+        yield next(blocks)
+        publish_link(store, tmp_path / "1", readers=[FRIEND])
+        yield from blocks
+
+    async def story(start):
+        ann = await start("ann")
+        for number, content in enumerate(contents):
+            (tmp_path / str(number)).write_bytes(content)
+            publish_link(ann.store, tmp_path / str(number))
+        answer = await get(ann, "/v1/files", method="POST", body=b"".join(oid_of(x).raw for x in contents))
+        assert [each in answer.body for each in contents] == [True, False]
+
+    monkeypatch.setattr(routes, "read_blobs", closing_the_second)
+    monkeypatch.setattr(routes, "ACCESS_CHECK_S", 0)
     play(story)
 
 

@@ -8,6 +8,7 @@ Ids are parsed here and nowhere later.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -21,6 +22,7 @@ from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk.mounts import MountHangError, outages
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import ChunkId, ManifestId, Oid
+from megalfs.engine.net.peer.stream import ACCESS_CHECK_S
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.net.web.bulk import BULK_PATH
 from megalfs.engine.net.web.webseed import READERS_HEADER
@@ -61,7 +63,7 @@ def read_blobs(
 ) -> Iterator[bytes]:
     """Yields the bulk response for these oids, up to `ANSWER_BYTES_MAX`, in blocks of about `SEND_BYTES`.
 
-    A client may pause between two blocks, so each block looks up files and access rules again.
+    A client may pause between two blocks, so each block looks up its files and asks `readable` again.
     """
     block, size, answered = bytearray(), 0, 0
     changed: list[tuple[Oid, Path]] = []
@@ -129,9 +131,13 @@ def _may_read(node: PeerNode, request: web.Request, oid: Oid) -> bool:
     return node.may_read(_asker(node, request), oid)
 
 
-def readers_header(node: PeerNode, *oids: Oid) -> dict[str, str]:
-    """The headers for restricted blobs. They carry the access list, which the receiver must apply too. Blocks."""
-    if (readers := node.access.readers_of(*oids)) is None:
+def readers_header(node: PeerNode, oid: Oid) -> dict[str, str]:
+    """The headers for a private blob. They carry the access list, which the receiver must apply too. Blocks."""
+    return _list_headers(node.access.readers_of(oid))
+
+
+def _list_headers(readers: frozenset[NodeKey] | None) -> dict[str, str]:
+    if readers is None:
         return {}
     return {READERS_HEADER: " ".join(map(str, list(readers)[:READERS_MAX])), "Cache-Control": "private"}
 
@@ -272,18 +278,22 @@ class Routes:
         """The headers and the body. The body omits a blob that becomes readable after the headers are made."""
         node, models, key = self._node, self._node.found, _asker(self._node, request)
         recorded, found = node.known(oids)
-        allowed = set(node.access.readable(key, recorded | found))
+        admitted, readers = node.access.readable_with_list(key, recorded | found)
+        allowed, checked_at = set(admitted), time.monotonic()
         # A client would take the blobs for missing, and ask for them one by one.
         if outages() and allowed and all(map(node.store.hangs, allowed)):
             raise MountHangError("these files are on a disk that does not answer")
 
         def readable(some: Sequence[Oid]) -> list[Oid]:
-            return node.access.readable(key, [oid for oid in some if oid in allowed])
+            nonlocal allowed, checked_at
+            if time.monotonic() >= checked_at + ACCESS_CHECK_S:
+                allowed, checked_at = set(node.access.readable(key, allowed)), time.monotonic()
+            return [oid for oid in some if oid in allowed]
 
         def read_found(oid: Oid) -> bytes | None:
             return models.read(oid, bytes_max=BULK_BYTES_MAX) if models and oid in found else None
 
-        headers = {"Content-Type": "application/octet-stream"} | readers_header(node, *allowed)
+        headers = {"Content-Type": "application/octet-stream"} | _list_headers(readers)
         return headers, read_blobs(node.store, oids, readable, read_found)
 
     async def chunk(self, request: web.Request) -> web.StreamResponse:
