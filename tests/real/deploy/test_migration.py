@@ -15,7 +15,7 @@ from askers import BOB, CAT, EVERYONE, NOBODY, flags, readers
 from helpers_lfs import Person, requires_git_lfs
 from helpers_store import end, start
 from last_version import release
-from processes import REPOSITORY, Megalfs
+from processes import REPOSITORY, Megalfs, wait_until
 from stand_in_hub import READER, StandInHub
 
 __all__ = ["release"]
@@ -145,6 +145,19 @@ def test_the_two_versions_never_use_a_root_together(host: Host) -> None:
     node = new.serve(*NODE)
     assert new.run("repair", "--downgrade").code == 8
     assert readers(node.address, blobs(*PATHS)) == PATHS
+
+
+def test_a_pull_of_a_release_delays_the_migration(host: Host, tmp_path: Path) -> None:
+    source = Megalfs(tmp_path / "source")
+    source.started = host.old.started
+    write(source.directory, "large")
+    seeder = source.seed("large")
+    pull = host.old.start("pull", seeder.link, "--peer", seeder.address, "--limit-down", "10K", "--json")
+    wait_until(lambda: bool(pull.records), "the pull runs")
+    assert host.new.run("ls").code == 8
+    pull.kill()
+    host.new.ok("pull", seeder.link, "--peer", seeder.address)
+    assert host.readers(host.new, "large") == {"large": EVERYONE}
 
 
 def test_a_damaged_list_stops_the_migration_until_it_is_restored(host: Host) -> None:

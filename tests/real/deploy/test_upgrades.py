@@ -1,4 +1,4 @@
-"""This version beside the last one, on one network, in both directions: a cluster is never upgraded all at once."""
+"""This version beside each release, on one network, in both directions: a cluster is never upgraded all at once."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ Makers = tuple[Callable[..., P2pNode], Callable[..., P2pNode]]
 
 @pytest.fixture(params=WAYS)
 def pair(
-    request: pytest.FixtureRequest, last: Path, tmp_path: Path
+    request: pytest.FixtureRequest, release: Path, tmp_path: Path
 ) -> Iterator[tuple[Callable[..., P2pNode], Callable[..., P2pNode]]]:
     """Makes nodes by name, in the sender's version and in the receiver's."""
     made = []
 
     def maker(version: str) -> Callable[..., P2pNode]:
         def make(name: str, **environ: str) -> P2pNode:
-            old = {"PYTHONPATH": str(last)} if version == "old" else {}
+            old = {"PYTHONPATH": str(release)} if version == "old" else {}
             made.append(P2pNode(tmp_path / name, **environ, **old))
             return made[-1]
 
