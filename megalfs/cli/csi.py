@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command, seconds
-from megalfs.cli.ui import rate_text, share_text, size_text
+from megalfs.cli.ui import rate_text, size_text
 from megalfs.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -75,4 +75,4 @@ def _serve(context: Context) -> int:
 def _progress(kept: Kept) -> str:
     if not kept.bytes:
         return "looking for its files"
-    return f"{share_text(kept.done, kept.bytes)} of {size_text(kept.bytes)}, {rate_text(kept.rate, 1)}"
+    return f"{size_text(kept.done)} of {size_text(kept.bytes)}, {rate_text(kept.rate, 1)}"

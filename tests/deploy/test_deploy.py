@@ -20,6 +20,7 @@ from processes import REPOSITORY, Megalfs, ask, free_port, wait_until
 
 from megalfs.cli.main import make_parser
 from megalfs.config import load
+from megalfs.version import __version__
 
 __all__ = ["lan"]
 
@@ -89,13 +90,23 @@ def test_kubernetes_reads_its_file(tmp_path: Path) -> None:
     for document in documents:
         validate(document, "1.33", strict=True)
     ours = [each for each in containers(documents) if each["image"] == "megalfs" and "args" in each]
-    assert len(ours) == 2
+    assert len(ours) == 3
     for each in ours:
         argv = [re.sub(r"\$\(\w+\)", "10.0.0.1", argument) for argument in each["args"]]
         assert make_parser().parse_args(argv).run
-    (settings,) = [each["data"]["config.toml"] for each in documents if each["kind"] == "ConfigMap"]
-    (tmp_path / "config.toml").write_text(settings)
-    assert load(flags={}, environ={}, files=[tmp_path / "config.toml"]).keep == ("llama-4-scout",)
+    (settings,) = [each["data"] for each in documents if each["kind"] == "ConfigMap"]
+    loaded = {}
+    for name in ("config.toml", "tracker.toml"):
+        (tmp_path / name).write_text(settings[name])
+        loaded[name] = load(flags={}, environ={}, files=[tmp_path / name])
+    assert loaded["config.toml"].keep == ("llama-4-scout",)
+    assert all(each.allow_keys and each.cluster_secret and each.read_token for each in loaded.values())
+    assert "Secret" not in {each["kind"] for each in documents}
+
+
+def test_the_chart_has_the_version_of_the_program() -> None:
+    chart = yaml.safe_load((DEPLOY / "chart/Chart.yaml").read_text())
+    assert chart["version"] == __version__.partition(".dev")[0]
 
 
 def test_kubernetes_admits_the_pods() -> None:

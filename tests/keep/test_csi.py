@@ -13,7 +13,10 @@ from megalfs.keep.core.keep import parse_kept_name
 from megalfs.keep.csi.rules import check_rules
 from megalfs.keep.csi.volumes import NAMESPACE
 
-RULES = {"serving": ["llama*", "hf://acme/*"], "team-*": ["embedder"]}
+RULES = {
+    "serving": ["llama*", "hf://acme/*"],
+    "team-*": ["embedder", "hf://bert/base/onnx", "s3://models/llama/", "oci://host/team/*"],
+}
 
 
 @pytest.mark.parametrize(
@@ -25,6 +28,12 @@ RULES = {"serving": ["llama*", "hf://acme/*"], "team-*": ["embedder"]}
         ("serving", "hf://acme-evil/model", False),
         ("serving", "embedder", False),
         ("team-a", "embedder", True),
+        ("team-a", "hf://bert/base/onnx", True),
+        ("team-a", "hf://bert/base", False),
+        ("team-a", "s3://models/llama/", True),
+        ("team-a", "s3://models/llama-2/", False),
+        ("team-a", "oci://host/team/llama:v2", True),
+        ("team-a", "oci://host/other/llama:v2", False),
         ("other", "llama", False),
     ],
 )

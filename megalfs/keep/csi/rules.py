@@ -5,14 +5,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from megalfs.engine.formats.text import decode_text
-from megalfs.errors import ConfigError, NotAuthorisedError
-from megalfs.keep.core.keep import typed_name
+from megalfs.errors import ConfigError, NotAuthorisedError, UsageError
+from megalfs.keep.core.keep import parse_kept_name, typed_name
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,11 +32,17 @@ def read_rules(path: Path) -> dict[str, list[str]]:
 
 def check_rules(path: Path, namespace: str, name: str) -> None:
     """Raises NotAuthorisedError unless a namespace may use a kept name. Reads the file each time."""
-    typed = typed_name(name)
     for namespaces, patterns in read_rules(path).items():
-        if fnmatchcase(namespace, namespaces) and any(fnmatchcase(typed, each) for each in patterns):
+        if fnmatchcase(namespace, namespaces) and any(_matches(name, each) for each in patterns):
             return
     raise NotAuthorisedError(
-        f"the namespace {namespace!r} may not use {typed!r}",
+        f"the namespace {namespace!r} may not use {typed_name(name)!r}",
         hint="the operator allows it in the chart's value `namespaces`",
     )
+
+
+def _matches(name: str, pattern: str) -> bool:
+    with suppress(UsageError):  # one address has several spellings, and the operator may use any
+        if parse_kept_name(pattern) == name:
+            return True
+    return fnmatchcase(typed_name(name), pattern)

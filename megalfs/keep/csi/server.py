@@ -96,7 +96,8 @@ def _action(message: str, act: Callable[[Any], None]) -> grpc.RpcMethodHandler[A
         try:
             act(request)
         except MegalfsError as error:
-            context.abort(_REFUSALS.get(type(error), grpc.StatusCode.UNAVAILABLE), error.line)
+            text = error.line.replace("%", "%%")  # the kubelet uses it as a format for the event
+            context.abort(_REFUSALS.get(type(error), grpc.StatusCode.UNAVAILABLE), text)
         return b""
 
     return grpc.unary_unary_rpc_method_handler(answer, MESSAGES[message].FromString)

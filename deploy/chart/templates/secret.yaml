@@ -1,0 +1,10 @@
+{{- if not .Values.existingSecret }}
+{{- $old := (lookup "v1" "Secret" .Release.Namespace "megalfs").data | default dict }}
+apiVersion: v1
+kind: Secret
+metadata: {name: megalfs, namespace: {{ .Release.Namespace }}}
+data:
+  {{- range list "cluster-secret" "read-token" }}
+  {{ . }}: {{ get $old . | default (randBytes 32 | sha256sum | b64enc) }}
+  {{- end }}
+{{- end }}
