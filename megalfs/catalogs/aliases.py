@@ -150,6 +150,7 @@ class Asking:
 
     def end(self, foreign_id: bytes, oid: Oid | None) -> None:
         """As `Lessee.ended`, and tells the arbiter at once."""
+        self._waiting.pop(foreign_id, None)
         self.lessee.ended(foreign_id, None if oid is None else oid.raw)
         self.wake.set()
 

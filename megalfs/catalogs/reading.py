@@ -89,6 +89,11 @@ class Read:
         """Whether all bytes have arrived."""
         return self.arrived == self._entry.size
 
+    @property
+    def bytes_kept(self) -> int:
+        """What the next read need not fetch."""
+        return self.arrived if self.can_resume else 0
+
     def run(self, finish: Callable[[EncodedManifest], Path]) -> tuple[Path, EncodedManifest, Stamp]:
         """Blocks until the file is synced and renamed to the path that `finish` returns. Raises MegalfsError."""
         with map_os_errors(f"cannot write in {str(self._path.parent)!r}"):
@@ -103,7 +108,7 @@ class Read:
                 self._path.replace(whole)
                 return whole, manifest, Stamp.of_fd(fd)
             except BaseException as error:
-                if isinstance(error, OSError) or not (self.can_resume and self.arrived):
+                if isinstance(error, OSError) or not self.bytes_kept:
                     self._path.unlink(missing_ok=True)
                 raise
             finally:

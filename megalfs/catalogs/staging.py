@@ -3,11 +3,11 @@
     the file is                 so it comes from
     on this disk                there
     smaller than 4 MiB          its source
-    known by its oid            the swarm, with its source as an origin
+    known by its oid            the members that have it; or else a swarm with its source as an origin
     known to the cluster        the same, once a member has read it
     unknown                     its source, under a lease
 
-A file that this node has not read itself must contain a *sample*: 64 KiB that the node has read at the source, with its
+A file that this node has not read itself must contain a *sample*: up to 64 KiB that it has read at the source, with its
 own login. That catches a login which may only list, a repeated ETag, and a manifest that names another private file.
 
 A staged file is hidden beside its destination, and is served to the cluster. The pull then gives it a hard link.
@@ -39,7 +39,7 @@ from megalfs.engine.disk.stamp import Stamp, stamp_of
 from megalfs.engine.disk.written import mark_written
 from megalfs.engine.formats.hostport import HostPort
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.net.tasks import Tasks, to_the_end
+from megalfs.engine.net.tasks import Tasks, to_the_end, wait_at_most
 from megalfs.engine.net.threads import StopSignal, each_in_daemon_thread, in_daemon_thread
 from megalfs.engine.net.web.webseed import Origin
 from megalfs.engine.protocol.sources import Sources
@@ -47,12 +47,20 @@ from megalfs.engine.protocol.tally import Snapshot, Tally
 from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.publish.ingest import publish_many
 from megalfs.engine.pull.blob.blob import Pull
+from megalfs.engine.pull.blob.sources import BlobSources
 from megalfs.engine.pull.request import Located, PullRequest
 from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.index import Place
 from megalfs.engine.store.reasons import CLUSTER, NO_SHARE
 from megalfs.engine.writing.partial import register_directory
-from megalfs.errors import CancelledByUserError, IntegrityError, MegalfsError, SpaceError, TemporaryError
+from megalfs.errors import (
+    CancelledByUserError,
+    IntegrityError,
+    MegalfsError,
+    NotFoundError,
+    SpaceError,
+    TemporaryError,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -68,13 +76,18 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-SAMPLE_BYTES = 64 << 10
+SAMPLE_BYTES, SAMPLE_SHARE = 64 << 10, 512  # so the samples of eight members add at most 1.6 %
 SMALL_BYTES = 4 << 20  # a lease would take longer than such a file
 SMALL_AT_ONCE, GROUP_BYTES, GROUP_FILES = 16, 64 << 20, 256
 FILES_AT_ONCE = 4
 PLACES_MAX = 64  # of one blob; a data set may have thousands of equal files
 TRIES_MAX = 3  # of a short request
 LEASE_BEAT_S = 1.0
+HEAD_START_S = 10.0  # a shorter file leaves its source once, however slowly the members meet
+MEMBERS_S, STALL_S = (
+    5.0,
+    15.0,
+)  # the waits for members that are gone or silent, before the source takes their place
 LEAVE_S = 1.0
 
 
@@ -174,6 +187,7 @@ class Staging:
         self._slots = {kind: asyncio.Semaphore(FILES_AT_ONCE) for kind in (Read, Pull)}
         self._turns = defaultdict[bytes, asyncio.Lock](asyncio.Lock)
         self._brought: set[bytes] = set()
+        self._stopped: dict[_File, int] = {}  # the bytes that an unfinished file has left on the disk
         self._running: set[_File] = set()
         self._tally = Tally()  # of the work that has ended
         self._bytes_total = self._bytes_here = 0
@@ -190,6 +204,7 @@ class Staging:
         done = sum(
             w.resumed + w.fetched if isinstance(w, Read) else w.snapshot().bytes_verified for _, w in running
         )
+        done += sum(self._stopped.values())
         return Snapshot.of(
             tally,
             "fetching" if self._bytes_total or running else "finding",
@@ -227,18 +242,13 @@ class Staging:
             if oid and self._holds(oid)
         ]
 
-    def located(self, entry: Entry) -> Located:
-        """The source of an entry as an origin. Blocks."""
-        url, headers = self._link(entry)
-        return Located(origins={url: headers})
-
     async def run(self, listing: Listing, shelf: Shelf) -> list[TreeEntry]:
         """Returns once this disk has each file, in the listing's order.
 
         Raises:
             MegalfsError: the files that are staged stay, and the next run resumes.
         """
-        self._shelf, self._stop = shelf, StopSignal()
+        self._shelf, self._stop, self._stopped = shelf, StopSignal(), {}
         self._bytes_total, self._bytes_here = sum(each.size or 0 for each in listing.entries), 0
         files = await in_daemon_thread(self._examine, listing)
         missing = [each for each in files if not each.is_here]
@@ -334,7 +344,7 @@ class Staging:
     def _sample(self, entry: Entry) -> _Sample:
         """A server without ranges can show only the start of a file. Blocks."""
         if entry.has_ranges and entry.size is not None:
-            content = bytearray(min(SAMPLE_BYTES, entry.size))
+            content = bytearray(min(SAMPLE_BYTES, entry.size // (1 if _is_small(entry) else SAMPLE_SHARE)))
             offset = secrets.randbelow(entry.size - len(content) + 1)
             with closing(self.origin(entry)) as origin:
                 origin.fill_range(offset, len(content), entry.size)(memoryview(content), lambda _: None)
@@ -385,6 +395,7 @@ class Staging:
             self._bytes_here += sum(each.size for each in group)
             size = sum(each.size for each in group if each.entry.path not in contents)
             self._tally = Tally.sum([self._tally, self._from_source(size)])
+            self._node.swarms.totals.from_origin(size)
 
     def _store_small(self, contents: Mapping[Path, bytes]) -> None:
         with map_os_errors(f"cannot write in {str(self._shelf.directory)!r}"):
@@ -429,6 +440,8 @@ class Staging:
         if oid is None or entry.size is None:
             return False
         path = self._shelf.path(str(oid))
+        if self._asking is not None:
+            self._asking.lessee.lack(oid.raw)
         async with self._slots[Pull], node.swarms.turn(oid):
             try:
                 if not await self._stop.run(self._holds, oid):
@@ -438,6 +451,9 @@ class Staging:
                 await self._stop.run(remove_staged, node.store, [path])
                 if entry.oid is not None:
                     raise
+            finally:
+                if self._asking is not None:
+                    self._asking.end(oid.raw, None)
         if file.is_here and entry.foreign_id is not None:
             self._logs.put_heard(entry.foreign_id, oid, node.key.public)
         elif not file.is_here and entry.oid is None:
@@ -446,40 +462,74 @@ class Staging:
         return file.is_here
 
     async def _swarm(self, file: _File, oid: Oid, known: Known | None) -> None:
-        """Joins the member that has a file, or that has begun it. The first member gets a head start."""
-        asking = None if known is not None and known.port else self._asking
-        tasks, begun = Tasks(), None
-
-        async def report(pull: Pull, asking: Asking) -> None:
-            while not pull.tally().bytes_fetched:  # noqa: ASYNC110 - no event exists
-                await asyncio.sleep(LEASE_BEAT_S)
-            asking.end(oid.raw, oid)
-
+        """Takes a file from the members that have it. Without any, one member begins, and the others wait a while."""
+        asking, read = self._asking, None
+        if asking is None:
+            await self._run_pull(file, None, has_origin=True)
+            return
         try:
-            known = known if asking is None else await asking.alias(oid.raw)
-            holders = (HostPort(known.host, known.port),) if known and known.host and known.port else ()
-            located = await in_daemon_thread(self.located, file.entry)
-            pull = Pull(self._node, self._request(file, self._shelf.path(str(oid)), holders, located))
-            if asking is not None and known is None:
-                tasks.start(report(pull, asking))
-            await self._work(file, pull, pull.run())
-            begun = oid if known is None else None
+            if await self._from_members(file, known):
+                return
+            with suppress(TimeoutError):  # the first member's swarm then passes the file on while it arrives
+                async with asyncio.timeout(HEAD_START_S):
+                    known = await asking.alias(oid.raw)
+                if known is not None and await self._from_members(file, known):
+                    return
+            await self._run_pull(file, known, has_origin=True)
+            read = oid
         finally:
-            await tasks.close()
-            if asking is not None:
-                asking.end(oid.raw, begun)
+            asking.end(oid.raw, read)
 
-    def _request(
-        self, file: _File, path: Path, holders: tuple[HostPort, ...], located: Located
-    ) -> PullRequest:
+    async def _from_members(self, file: _File, known: Known | None) -> bool:
+        """Pulls without the source, which a swarm would also read if it is faster than a busy member."""
+        if (known is not None and known.port) or await _is_offered(self._node, self._request(file, None)):
+            with suppress(NotFoundError, TemporaryError, TimeoutError):
+                await self._unless_stalled(file, self._run_pull(file, known, has_origin=False))
+                return True
+        return False
+
+    async def _unless_stalled(self, file: _File, work: Awaitable[None]) -> None:
+        """Raises TimeoutError if no file advances. Members that have lost their seeder would wait for each other."""
+
+        async def extend(deadline: asyncio.Timeout) -> None:
+            while not deadline.expired():
+                before = self.snapshot().bytes_verified
+                await asyncio.sleep(LEASE_BEAT_S)
+                is_whole = (
+                    isinstance(file.work, Pull) and file.work.snapshot().bytes_verified == file.entry.size
+                )
+                if (is_whole or self.snapshot().bytes_verified != before) and not deadline.expired():
+                    deadline.reschedule(asyncio.get_running_loop().time() + STALL_S)
+
+        async with asyncio.timeout(STALL_S) as deadline:
+            extending = asyncio.create_task(extend(deadline))
+            try:
+                await work
+            finally:
+                extending.cancel()
+
+    async def _run_pull(self, file: _File, known: Known | None, *, has_origin: bool) -> None:
+        request = self._request(file, known)
+        if has_origin:
+            url, headers = await in_daemon_thread(self._link, file.entry)
+            sources = request.sources | self._sources
+            request = replace(request, sources=sources, located=Located(origins={url: headers}))
+        else:
+            request = replace(request, wait_peers_s=MEMBERS_S, wait_lost_s=MEMBERS_S, wait_answered_s=0.0)
+        await self._work(file, pull := Pull(self._node, request), pull.run())
+
+    def _request(self, file: _File, known: Known | None) -> PullRequest:
         assert file.oid is not None
+        holders = (
+            (HostPort(known.host, known.port),) if known is not None and known.host and known.port else ()
+        )
         return PullRequest(
             oid=file.oid,
-            target=path,
+            target=self._shelf.path(str(file.oid)),
             name=file.entry.path.rpartition("/")[2],
+            in_tree=file.entry.path,
             size=file.entry.size,
             sources=Sources(peers=holders) | replace(self._sources, origins=()),
-            located=located,
             uses_lan=self._uses_lan,
             may_replace=lambda: True,
             wait_peers_s=self._options.wait_peers_s,
@@ -538,11 +588,30 @@ class Staging:
     async def _work(self, file: _File, work: Read | Pull, running: Awaitable[object]) -> None:
         file.work = work
         self._running.add(file)
+        self._stopped.pop(file, None)
         try:
             await running
+        except BaseException:
+            self._stopped[file] = work.bytes_kept
+            raise
         finally:
             self._running.discard(file)
+            self._node.swarms.totals.from_origin(work.fetched if isinstance(work, Read) else 0)
             self._tally, file.work = Tally.sum([self._tally, self._tally_of(work)]), None
+
+
+async def _is_offered(node: PeerNode, request: PullRequest) -> bool:
+    """Whether a peer offers a blob. It waits for the first answers, as a pull with an origin does."""
+    changed = asyncio.Event()
+    sources = BlobSources(node, request, changed.set)
+    sources.start(opens_sessions=False)
+    try:
+        while not sources.offers.offers() and (left_s := sources.patience_s()):
+            await wait_at_most(left_s, changed)
+            changed.clear()
+        return bool(sources.offers.offers())
+    finally:
+        await to_the_end(sources.close())
 
 
 def _is_small(entry: Entry) -> bool:

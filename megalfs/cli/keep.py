@@ -41,7 +41,11 @@ def add_commands(commands: Commands) -> None:
         commands, "keep", _keep, "subscribe to published names, and keep their newest versions here"
     )
     keep.add_argument(
-        "names", nargs="*", type=_name, metavar="NAME", help="a published name (none: list what is kept)"
+        "names",
+        nargs="*",
+        type=_name,
+        metavar="NAME",
+        help="a published name, or an address as for pull (none: list what is kept)",
     )
     keep.add_argument(
         "--as",

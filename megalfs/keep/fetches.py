@@ -24,7 +24,7 @@ from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.pull.blob.blob import joinable_pulls
 from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.name_lookup import Names
-from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.pull.options import PullOptions, with_staged
 from megalfs.engine.store.reasons import CLUSTER, PUBLIC
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError, SpaceError
@@ -222,24 +222,12 @@ class Fetches:
         else:
             if (failure := self.failures.pop(version.path, None)) is not None:
                 self._ledger.troubles.end(("fetch", version.path, failure[0].exit_code))
-            tally = pulls.tally()
             self._ledger.note(
                 version, is_whole=True, is_damaged=False, size=pulls.snapshot().bytes_total, left_at=None
             )
             self._ledger.write_later()
             self._pass_on(version)
-            size, fetched = pulls.snapshot().bytes_total, max(tally.bytes_fetched, 1)
-            tell(
-                "ready",
-                f"{version.name} is here: {version.path}",
-                name=version.name,
-                oid=version.oid[:12],
-                bytes=size,
-                seconds=round(self._node.now() - started, 1),
-                reused=round(tally.bytes_reused / max(size, 1), 3),
-                origin=round(tally.bytes_origin / fetched, 3),
-                peers=len(tally.by_peer),
-            )
+            self._tell_ready(version, pulls, self._node.now() - started)
         finally:
             fetch = self.running.pop(version.path, None)
             if fetch is not None and fetch.overtaken is not None:
@@ -250,6 +238,22 @@ class Fetches:
             self._ledger.wake.set()
             if not self._node.is_draining:
                 self._fetch_more()
+
+    def _tell_ready(self, version: Version, pulls: PullSet, seconds: float) -> None:
+        staged, staged_s = self._follower.catalogs.figures(version.name)
+        tally = with_staged(pulls.tally(), staged)
+        size, fetched = pulls.snapshot().bytes_total, max(tally.bytes_fetched, 1)
+        tell(
+            "ready",
+            f"{version.name} is here: {version.path}",
+            name=version.name,
+            oid=version.oid[:12],
+            bytes=size,
+            seconds=round(seconds + staged_s, 1),
+            reused=round(tally.bytes_reused / max(size, 1), 3),
+            origin=round(tally.bytes_origin / fetched, 3),
+            peers=len(tally.by_peer),
+        )
 
     async def _forget_refused(self, version: Version) -> None:
         """Forgets the tree of a version that has no room. It was fetched only to learn the sizes of its files."""

@@ -31,6 +31,7 @@ from megalfs.engine.formats.weight_index import INDEX_BYTES_MAX, INDEX_SUFFIX, m
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.protocol.names import NameRecord, SignedName
+from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.publish.ingest import publish_bytes
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blob_access import given
@@ -69,6 +70,7 @@ class _Followed(Struct):
     staging: Staging | None = None
     needed: Need = Need()  # by `staging`
     since: float = 0.0
+    staged: tuple[Tally, float] | None = None  # the figures and seconds of the last staging
     waits_for: str = ""
     silent_since: int | None = None
 
@@ -169,6 +171,10 @@ class CatalogNames:
         if followed.lookup is None or (followed.known and str(followed.known[1].record.oid) == version.oid):
             await asyncio.to_thread(self._clear, followed.place)
 
+    def figures(self, name: str) -> tuple[Tally, float]:
+        """The byte counts and the seconds of a name's last staging."""
+        return (self._followed[name].staged if name in self._followed else None) or (Tally(), 0.0)
+
     def lacks_files(self, version: Version) -> None:
         """Makes the next poll stage a name again, since its fetch has no origin of its own."""
         if (followed := self._followed.get(version.name)) is not None and followed.known is not None:
@@ -251,7 +257,7 @@ class CatalogNames:
         try:
             return await staging.run(listing, Shelf.of(Path(followed.place.path), followed.place.name))
         finally:
-            followed.staging = None
+            followed.staging, followed.staged = None, (staging.tally(), self._node.now() - followed.since)
 
     async def _sign(self, name: str, followed: _Followed, entries: list[TreeEntry]) -> SignedName:
         content = Tree.of(entries).encode()

@@ -190,7 +190,7 @@ def test_keep_follows_versions_for_the_cluster_only(source, machine, quick_rest)
     stranger = machine("stranger", cluster_secret="")
     assert stranger.run("pull", oid(V1[THIRD]), "--peer", node.address, "--wait-peers", "200ms").code
     machine("bob").ok("pull", oid(V1[THIRD]), "--peer", node.address)
-    assert path.name in ann.ok("fleet", "--json").out
+    wait_until(lambda: path.name in ann.run("fleet", "--json").out, "the fleet has the name")
 
     newer = source.put({name: V2[THIRD]})
     if isinstance(source, XetV2):  # a node asks the Hub once a minute

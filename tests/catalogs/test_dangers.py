@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import signal
 import subprocess
 import sys
 import threading
@@ -11,7 +12,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from processes import wait_until
+from processes import ask, wait_until
 from stand_in_catalogs import NOW, digest, files_in
 
 from megalfs.catalogs.aliases import AliasLogs
@@ -233,6 +234,25 @@ def test_keep_fetches_nothing_beyond_its_quota(source, machine):
     done = ann.run("keep", *source.put({"1": OLD, "2": NEW}).targets)
     assert (done.code, "keep_quota" in done.err) == (6, True)
     assert source.server.bytes_sent < 10_000
+
+
+@only("oci")
+def test_a_kept_address_is_hidden_from_strangers_and_counted_as_from_its_origin(source, machine):
+    tracker = machine("stranger", cluster_secret="")
+    ann = machine("ann", catalogs=source.prefix, trackers=tracker.serve("tracker").address)
+    node = ann.serve("node", "start")
+    ann.ok("keep", *source.put({"1": OLD}).targets)
+    wait_until(lambda: "(private)" in tracker.run("fleet").out, "the tracker has a report")
+    assert "llama" not in tracker.run("fleet", "--json").out + ask(node.address, "/v1/names").body.decode()
+    assert '"reused": 0.0, "origin": 1.0' in node.err
+
+
+@only("https")
+def test_ctrl_c_says_how_much_is_kept(source, ann):
+    pull = ann.start("pull", *source.put({"m.bin": OLD * 4}).targets, "--limit-down", "2M", "--json")
+    wait_until(lambda: any(each["bytes_verified"] > SIZE for each in pull.records), "it reads")
+    done = pull.stop(signal.SIGINT)
+    assert (done.code, "MiB are kept" in done.out + done.err) == (130, True)
 
 
 @only("ollama")

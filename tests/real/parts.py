@@ -103,6 +103,9 @@ DATASETS = pip("hf", "datasets>=5")
 # Build 6999 downloads with libcurl to a cache of its own. Build 9222 uses cpp-httplib and the Hub's cache.
 LLAMA_CPP = {build: conda("llama-embedding", f"llama.cpp={build}=cpu*") for build in ("6999", "9222")}
 OLLAMA = conda("ollama", "ollama=*=cpu*")
+MINIO = conda("minio", "minio-server")
+ORAS = conda("oras", "oras")
+REGISTRY = debian("docker-registry", "docker-registry")
 FUSE = debian("fuse3", "fusermount3")
 EXFAT = debian("exfat-fuse", "mount.exfat-fuse")
 MKFS_EXFAT = debian("exfatprogs", "mkfs.exfat")

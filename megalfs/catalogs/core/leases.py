@@ -4,8 +4,8 @@ An alias maps a foreign id to an oid. A member asks an arbiter for it, and hears
 a lease: the member reads the file, and reports its oid. Each question carries the member's whole state, so a lost
 message or a new arbiter needs no repair. Two arbiters cost only a second copy.
 
-A file whose oid is known has a lease too, with that oid as its id. Its lessee reports as soon as its swarm runs.
-Members that start together would otherwise each read the source until they meet. The arbiter stores no such report.
+A file whose oid is known has a lease too, with that oid as its id. Members that start together would otherwise
+each read the source until they meet. The arbiter stores no such report.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Question(Struct, frozen=True, kw_only=True):
         unknown: the files whose oids it lacks.
         free: how many of those it would read.
         reading: the files whose bytes arrive now, with the seconds since it began each. It gives up all other leases.
-        pulling: the files that it is taking from other members.
+        pulling: the files that it is taking from other members, or will.
         read: the files that it has read, each with its oid.
         port: where it serves them.
     """
@@ -192,6 +192,10 @@ class Lessee:
     def want(self, foreign_ids: Iterable[bytes]) -> None:
         """Adds files whose oids are needed."""
         self._unknown.update(dict.fromkeys(foreign_ids))
+
+    def lack(self, oid: bytes) -> None:
+        """Adds a file for which its reader should stay, until it has `ended`."""
+        self._pulling.add(oid)
 
     def question(self, now: float, *, after: Sequence[Answer] | None = None) -> Question:
         """The next question. `after` the other members' answers, it asks the arbiter for leases on the other files."""

@@ -33,7 +33,7 @@ from megalfs.engine.pull.job import Job, Jobs, is_small, sum_snapshots
 from megalfs.engine.pull.lock import PullLock
 from megalfs.engine.pull.lost_origins import LostOrigins, without_origins
 from megalfs.engine.pull.name_lookup import Names, resolve
-from megalfs.engine.pull.options import PullOptions, SchemePull, Stage, scheme_of
+from megalfs.engine.pull.options import PullOptions, SchemePull, Stage, scheme_of, with_staged
 from megalfs.engine.pull.planning import Plan
 from megalfs.engine.pull.request import Located, PulledFile, PullRequest, PullSummary
 from megalfs.engine.pull.small.in_memory import FILE_BYTES_MAX, FILES_MIN
@@ -645,13 +645,8 @@ class PullSet:
     def tally(self) -> Tally:
         """The byte counts by source, over all files."""
         others = [helper.tally() for helper in self._helpers] + ([self._small.tally()] if self._small else [])
-        staged = [stage.tally() for stage in self._stages]
         total = Tally.sum(chain(map(Job.tally, self._jobs), others))
-        # The jobs find the staged files on this disk.
-        total.bytes_reused -= min(
-            total.bytes_reused, sum(each.bytes_fetched + each.bytes_reused for each in staged)
-        )
-        return Tally.sum([total, *staged])
+        return with_staged(total, Tally.sum(stage.tally() for stage in self._stages))
 
     @property
     def bytes_kept(self) -> int:

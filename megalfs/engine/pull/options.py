@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct, field
 
 from megalfs.engine.protocol.sources import Sources
+from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.pull.request import WAIT_LOST_S, WAIT_PEERS_S
 from megalfs.engine.store.reasons import PUBLIC, Reasons
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.net.threads import StopSignal
     from megalfs.engine.node.node import PeerNode
-    from megalfs.engine.protocol.tally import Snapshot, Tally
+    from megalfs.engine.protocol.tally import Snapshot
     from megalfs.engine.pull.conflicts import Conflicts
     from megalfs.engine.pull.job import Job
     from megalfs.engine.pull.request import Located
@@ -141,6 +142,13 @@ class Scheme(Protocol):
         self, node: PeerNode, options: PullOptions, target: str, cwd: Path, originals: Originals
     ) -> SchemePull:
         """Raises UsageError for a malformed TARGET. The pull asks `originals` before it replaces or removes a file."""
+
+
+def with_staged(placed: Tally, staged: Tally) -> Tally:
+    """The figures of a stage and of the jobs that have placed its files. Those jobs count them as reused."""
+    total = Tally.sum([placed, staged])
+    total.bytes_reused -= min(placed.bytes_reused, staged.bytes_fetched + staged.bytes_reused)
+    return total
 
 
 def scheme_of(target: str, schemes: Iterable[Scheme]) -> Scheme | None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -43,7 +42,6 @@ _OID = re.compile(r"(?:sha256:)?[0-9a-fA-F]{64}\Z")
 _SHORT = re.compile(r"[0-9a-fA-F]{6,63}\Z")
 _CODE = re.compile(r"\W*([0-9]{4})[\W_]*([a-z]+)[\W_]+([a-z]+)[\W_]+([a-z]+)\W*")
 _ADDRESS = re.compile(r"[^/:\s]+:[0-9]{1,5}\Z")
-_HUB_PAGE = re.compile(r"https?://huggingface\.co/((?:datasets/|spaces/)?[^/?#]+/[^/?#]+)/?\Z")
 _CATALOG = re.compile(
     r"(?:s3|oci|ollama)://|https?://(?!(?:www\.)?(?:huggingface|hf)\.co/|[^?#]*/(?:sha256:)?[0-9a-f]{64}(?:\?[^#]*)?\Z)",
     re.IGNORECASE,
@@ -165,15 +163,10 @@ def file_there(path: Path, store: Store) -> Wanted:
 
 def _from_url(url: str) -> Wanted:
     """The blob and origin of a URL that ends with an oid. Raises UsageError for any other URL."""
-    oid = urlsplit(parse_http_url(url)).path.rpartition("/")[2]
+    oid = urlsplit(parse_http_url(url)).path.rpartition("/")[2] if url.lower().startswith("http") else ""
     if not _OID.match(oid):
-        on_hub = _HUB_PAGE.match(url)
-        raise UsageError(
-            f"'{escape_for_terminal(url[:300])}' is a URL, which does not say which bytes are right",
-            hint=f"megalfs pull {HF_SCHEME}{on_hub[1]}"
-            if on_hub
-            else f"megalfs pull OID --origin {shlex.quote(url)}, or fetch it with curl",
-        )
+        hint = f"pull takes {HF_SCHEME}, s3://, https://, oci:// and ollama://; other commands take the pulled path"
+        raise UsageError(f"this command cannot use '{escape_for_terminal(url[:300])}'", hint=hint)
     return Wanted(oid=Oid.parse(oid), name=oid, sources=Sources(origins=(url,)))
 
 
