@@ -202,7 +202,7 @@ class Scene:
                 raise SystemExit(f"{process.args!r} failed: {said.decode()[-1000:]}")
         seconds, after = time.perf_counter() - started_at, counts()
         for host in commands:
-            found = {path.name: path for path in (out / host.name).rglob("*.safetensors")}
+            found = {path.name: path for path in (out / host.name).rglob("*.safetensors") if path.is_file()}
             assert len(found) == self.row.files
             assert self.is_fast or _sha256(found[self.paths[0].name]) == self.oid
         return Timing(seconds, after[1] - cpu_s, (after[0] - sent) / size)
