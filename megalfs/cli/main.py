@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 # New objects between collections. A pull imports 5 % faster; uncollected cycles take 2 MB of small objects.
 GC_THRESHOLD = 20_000
+FIRST_GC_THRESHOLD = 100_000  # more than the imports of a short command make
 EXIT_UNEXPECTED = 1
 EXIT_INTERRUPTED = 130  # 128 + SIGINT
 EXIT_PIPE = 141  # 128 + SIGPIPE: broken pipe on stdout
@@ -111,10 +112,15 @@ def entry() -> NoReturn:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     save_address_space()
     # Imported objects stay alive. At the default threshold of 700 the collector scans them hundreds of times.
-    gc.set_threshold(GC_THRESHOLD, 10, 10)
+    gc.set_threshold(FIRST_GC_THRESHOLD, 10, 10)
+    gc.callbacks.append(_after_imports)
     code = main(sys.argv[1:], os.environ)
     gc.freeze()  # the exit then skips collecting and freeing the objects of all modules
     sys.exit(code)
+
+
+def _after_imports(*_: object) -> None:
+    gc.set_threshold(GC_THRESHOLD)
 
 
 def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
