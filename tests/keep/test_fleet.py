@@ -100,7 +100,8 @@ def test_an_unreachable_tracker_is_reported(megalfs: Megalfs) -> None:
     url = f"http://127.0.0.1:{free_port()}"
     megalfs.environ["MEGALFS_TRACKERS"] = url
     node = megalfs.serve("node", "start", "--addr", "127.0.0.1:0")
-    wait_until(lambda: "tracker silent" in node.out + node.err, "the log says so")
+    forms = "tracker silent", f"cannot announce to {url}"  # the second, if the node is not ready yet
+    wait_until(lambda: any(each in node.out + node.err for each in forms), "the log says so")
     found = {str(each["id"]): each["level"] for each in megalfs.run("doctor", "--json").records}
     assert found["tracker"] == "bad"
 
