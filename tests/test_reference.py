@@ -27,3 +27,8 @@ def test_the_pages_are_complete() -> None:
     assert set(re.findall(r"^\| `(\w+)`", written("settings"), re.MULTILINE)) == KEYS.keys()
     alerts = (REPOSITORY / "deploy" / "alerts.yaml").read_text(encoding="utf-8")
     assert set(re.findall(r"megalfs_\w+", alerts)) <= set(re.findall(r"megalfs_\w+", written("metrics")))
+
+
+def test_the_chart_is_current() -> None:
+    script = runpy.run_path(str(REPOSITORY / "bench" / "chart.py"))
+    assert script["CHART"].read_text(encoding="utf-8") == script["chart"](), "run `python bench/chart.py`"
