@@ -82,6 +82,20 @@ class Fetching:
         for peer in sorted(peers, key=_tier_and_load):
             self.feed(peer, now)
 
+    def share_origins(self, now: float) -> None:
+        """Moves on to a random place of each origin, since the first other leecher has appeared.
+
+        Leechers that start together all begin at the first byte. Their first ranges may be long guesses.
+        """
+        state = self._state
+        small = 2 * state.params.lanes * state.params.run_bytes_initial
+        for peer in [] if state.is_growing else list(state.peers.values()):
+            if peer.kind is not NODE:
+                peer.last_end = 0
+                if self._outstanding(peer) > max(2 * small, peer.down.total):
+                    self.give_back(peer)
+                    self.feed(peer, now)
+
     def give_credit(self, peer: Peer) -> None:
         """Lets a granting seeder send more runs."""
         state = self._state

@@ -101,7 +101,7 @@ def _trial_bytes(state: SwarmState, link_rate: float) -> float:
 def origin_run_bytes(state: SwarmState, origin: Peer, rate: float, now: float) -> int:
     """The shortest run for an origin that sends `rate`. Each run costs a round trip, which may exceed `run_s`."""
     params = state.params
-    if not state.nodes():
+    if not state.nodes() and origin.down.total:  # other leechers mostly appear before the first answer
         return origin.pipe.range_bytes(rate, left=state.pieces.missing_bytes, size_max=params.run_bytes_max)
     size = rate * RANGE_S / max(params.lanes, origin.pipe.connections // 2)
     size = max(size, _trial_bytes(state, _link_rate(state, now)))
@@ -168,7 +168,7 @@ def depth(params: SwarmParams, peer: Peer, *, rate: float, size: int, is_alone: 
     queue_s = max(params.queue_s, peer.delay_s or 0.0)
     runs = 1 + int(queue_s / run_s + 0.5)
     runs = min(max(runs, 2 * params.lanes) if is_alone else runs, params.depth_max)
-    if is_alone and peer.pipe.connections > params.lanes:
+    if is_alone and peer.pipe.connections > params.lanes and (peer.kind is PeerKind.NODE or peer.down.total):
         each = 2 if peer.kind is PeerKind.NODE else 1
         runs = max(runs, min(each * peer.pipe.connections, params.flights_max))
     return runs

@@ -177,7 +177,10 @@ class Swarm:
         if peer.is_presumed:
             peer.is_presumed = False
             self._state.show(peer, NOTHING)
+        was_alone = not self._state.leechers
         self._dispatch(peer, message, now)
+        if was_alone and self._state.leechers:
+            self._fetching.share_origins(now)
         self._ban_if_due(peer, now)
 
     # -- downloads

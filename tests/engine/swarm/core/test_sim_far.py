@@ -7,8 +7,10 @@ from sim.far import Far
 from sim.solo import MANIFEST, Solo
 
 from megalfs.engine.protocol.messages import HaveAll, HaveRuns
-from megalfs.engine.protocol.pipe import REFUSED_S, ConnectionTrials
-from megalfs.engine.swarm.core.effects import Cancel, Fetch
+from megalfs.engine.protocol.pipe import REFUSED_S, ConnectionTrials, Pipe
+from megalfs.engine.protocol.topology import Tier
+from megalfs.engine.swarm.core.effects import Cancel, Fetch, PeerId
+from megalfs.engine.swarm.core.peer import PeerKind
 
 
 def swarm(mib: int, round_trip_s: float, mbits: list[int], *, starts_s=(0.0,), loss: float = 0.0) -> Far:
@@ -99,6 +101,21 @@ def test_refusals_lower_the_connections_for_a_while() -> None:
         trials.refused(busy=32, asked_at=0.9, now=1.0)
     assert set(counts_at(trials, 100, 1, 1 + REFUSED_S)) == {24}
     assert counts_at(trials, 100, 1 + REFUSED_S, 60)[-1] == 32
+
+
+def test_guessed_ranges_are_given_up_when_another_leecher_appears() -> None:
+    solo, pipe = Solo(" " * 2000), Pipe(round_trip_s=0.1, connections=16)
+    solo.swarm.connected(PeerId(9), kind=PeerKind.ORIGIN, tier=Tier.ORIGIN, now=0.0, pipe=pipe)
+    small = solo.effects(Fetch)
+    assert len(small) == 4
+    for first in small:
+        solo.swarm.receiving(PeerId(9), first.first, first.count, now=0.0)
+        solo.swarm.verified(PeerId(9), first.first, first.count, now=0.0)
+    guessed = solo.effects(Fetch)
+    solo.join(1, " " * 2000)
+    effects = solo.swarm.effects()
+    assert len([each for each in effects if isinstance(each, Cancel)]) == len(guessed) == 16
+    assert 0 < sum(each.count for each in effects if isinstance(each, Fetch)) < guessed[0].count
 
 
 def test_a_presumed_seeder_gets_one_request_until_it_announces() -> None:
