@@ -263,7 +263,9 @@ def lead_to(location: Location, version: Version | None) -> None:
             if error.errno not in UNSUPPORTED:
                 raise
             text = f"cannot make a symlink in {location[0]!r}: {os.strerror(error.errno).lower()}"
-            raise StoreError(text, hint="keep needs a disk with symlinks, unlike pull -o DIR") from error
+            raise StoreError(
+                text, hint="keep needs a disk with symlinks; megalfs pull NAME -o DIR needs none"
+            ) from error
         beside.replace(link)
 
 
