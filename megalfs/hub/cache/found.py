@@ -448,6 +448,13 @@ class FoundModels:
                 answers.put(str(oid), word)
         return bool(news)
 
+    def note_public_download(self, oid: Oid) -> None:
+        """Notes that a coming blob is public. A client may move its file, which is then found without a record."""
+        with suppress(OSError, MegalfsError):  # only the cluster then gets the moved file
+            answers = key_log(self._store.root.host, HUB_ANSWERS)
+            if not self._store.root.is_read_only and str(oid) not in answers.read():
+                answers.put(str(oid), "public")
+
     def shared_models(self) -> list[tuple[Model, bool]]:
         """Each model, and whether any of its files is known to be public. Needs no scan."""
         return [(model, any(map(self.is_shared, model.files))) for model in self.models()]

@@ -544,7 +544,9 @@ class HubFiles:
 
     async def _request(self, wanted: WantedFile, oid: Oid) -> PullRequest:
         node, file = self._node, wanted.file
-        await asyncio.to_thread(follow_hub, node, [oid], reasons_of(wanted.commit))
+        await asyncio.to_thread(follow_hub, node, [oid], answer := reasons_of(wanted.commit))
+        if answer == HUB:
+            await asyncio.to_thread(self._found.note_public_download, oid)
         target = await asyncio.to_thread(self._cache.begin_blob, wanted.repo, wanted.commit.id, file)
         if await asyncio.to_thread(is_users_blob, node.store, file, target):
             raise PolicyError(f"{str(target)!r} was edited, or is damaged or unreadable, or the root is full")
