@@ -12,6 +12,7 @@ from megalfs.engine.formats.ids import ManifestId
 from megalfs.engine.protocol.bitfield import Bitfield, Run, runs_of
 from megalfs.engine.protocol.messages import HaveAll, HaveRuns, SwarmMessage
 from megalfs.engine.protocol.meter import Meter
+from megalfs.engine.protocol.pipe import Pipe
 from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.swarm.core.effects import PeerId, Send
 from megalfs.engine.swarm.core.params import SwarmParams
@@ -64,6 +65,7 @@ class Solo:
         origin: bool = False,
         link_rate: float = 0.0,
         link: Meter | None = None,
+        pipe: Pipe | None = None,
     ) -> PeerId:
         """Connects a peer; `holds` is its drawing, "all", or None if it has announced nothing yet."""
         peer = PeerId(number)
@@ -76,6 +78,7 @@ class Solo:
             now=self.now,
             link_rate=link_rate,
             link=link,
+            pipe=pipe,
         )
         if holds == "all":
             self.hear(peer, HaveAll(MANIFEST))

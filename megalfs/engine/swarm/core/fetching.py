@@ -233,8 +233,8 @@ class Fetching:
             return False
         if peer.credit_given:
             peer.credit_given -= 1
-        elif peer.late_grants:
-            peer.late_grants -= 1
+        elif peer.late_runs:
+            peer.late_runs -= 1
         else:
             return False
         return True
@@ -320,7 +320,7 @@ class Fetching:
 
     def _note_end(self, peer: Peer, flight: Flight, now: float) -> None:
         if not flight.has_begun:  # a run of an earlier pull had these pieces, and the answer is still to come
-            peer.cancelled.append(flight.run)
+            peer.expect_late(flight.run)
         self._last_s[peer.id] = took_s = now - flight.asked_at
         if flight.given_bytes:
             self._state.effects.append(Cancel(peer.id, *flight.run))
@@ -365,7 +365,8 @@ class Fetching:
         """Stops waiting for `run` from this peer, and tells it so."""
         for flight in list(peer.flights):
             parts = self._take_out(peer, flight, run)
-            peer.cancelled.extend([flight.run] * len(parts))
+            for _ in parts:
+                peer.expect_late(flight.run)
             if peer.kind is not NODE:  # an origin's request continues while any part of it is wanted
                 parts = [flight.run] if parts and not flight.remaining else []
             self._state.effects += [Cancel(peer.id, part.first, part.count) for part in parts]
@@ -397,7 +398,7 @@ class Fetching:
             if peer.kind is NODE:
                 self._cancel(peer, flight.run)
             else:  # an origin may be slow to start, so its late data is accepted
-                peer.cancelled.append(flight.run)
+                peer.expect_late(flight.run)
                 self._release(peer, flight)
         self._back_off(peer, params.snub_s_min * 2.0**peer.snubs, now)
         peer.snubs += 1

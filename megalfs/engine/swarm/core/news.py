@@ -99,6 +99,12 @@ class News:
         for message in self._batches(self._state.pieces.have.runs()) or [HaveRuns(self._state.manifest, ())]:
             self._state.send(peer, message)
 
+    def catch_up(self, granter: Peer) -> None:
+        """Tells a former leecher of the pieces that it was not told of. It would grant them to us."""
+        if granter.has_missed_haves:
+            granter.has_missed_haves = False
+            self.introduce(granter)
+
     def _is_first(self, run: Run) -> bool:
         # With several tiers every announcement is urgent: a peer that hears late of a near copy requests a far one.
         # With delays, 32 nodes in two racks fetched 1.7 copies across instead of 1.1.
@@ -129,6 +135,7 @@ class News:
         useful = tuple(run for run in message.runs if not peer.holds_all(run))
         if len(useful) == len(message.runs):
             return [message]  # shared with other peers, so it is encoded once
+        peer.has_missed_haves = True
         return [HaveRuns(message.manifest, useful)] if useful else []
 
     def _batches(self, runs: list[Run]) -> list[HaveRuns]:

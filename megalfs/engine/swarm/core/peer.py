@@ -13,7 +13,7 @@ from megalfs.engine.protocol.pipe import Pipe
 from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.swarm.core.effects import PeerId
 
-CANCELLED_MAX = 32  # cancelled runs that a peer may still be sending
+CANCELLED_MAX = 32  # cancelled runs that are told from grants; `Peer.late_runs` counts the older ones too
 
 
 class PeerKind(Enum):
@@ -115,8 +115,8 @@ class Peer:
         """The target number of flights, as of the last `feed`."""
         self.cancelled: deque[Run] = deque(maxlen=CANCELLED_MAX)
         self.credit_given = 0
-        self.late_grants = 0
-        """Runs that the peer may still send on expired credit."""
+        self.late_runs = 0
+        """At most this many runs may still arrive for cancelled requests, or on expired credit."""
         self.paused_until: float | None = None
         self.snubs = self.failures = 0
         self.recalls = 0
@@ -128,10 +128,10 @@ class Peer:
         """The peer's capacity: bytes per second during its last run, concurrent runs included."""
         self.longest_run_bytes = 0
         self.link_rate = 0.0  # bytes per second of other blobs from this peer, when it joined
-        self.last_end = 0
-        """The end of the last requested run. Requests to an origin continue there."""
+        self.last_end = 0  # of the last requested run; requests to an origin continue there
 
         # -- what it fetches from us
+        self.has_missed_haves = False  # we did not announce some pieces, since the peer held them
         self.credit = 0
         self.granted = 0
         """Bytes granted to the peer; a newcomer starts level with earlier peers. The lowest is served next."""
@@ -172,10 +172,15 @@ class Peer:
                 return flight
         return None
 
+    def expect_late(self, run: Run) -> None:
+        """Notes that the peer may still answer a request that we no longer wait for."""
+        self.cancelled.append(run)
+        self.late_runs += 1
+
     def has_cancelled(self, run: Run) -> bool:
         """Whether we recently cancelled a request for the run."""
         return any(cancelled.covers(run) for cancelled in self.cancelled)
 
     def end_credit(self) -> None:
         """Ends the peer's credit. Runs that it still sends on that credit count as late, not as unrequested."""
-        self.late_grants, self.credit_given = self.late_grants + self.credit_given, 0
+        self.late_runs, self.credit_given = self.late_runs + self.credit_given, 0

@@ -431,6 +431,8 @@ class Swarm:
         peer.end_credit()
         self._state.show(peer, shows)
         self._serving.introduced(now, newcomer=peer if was is NOTHING else None)
+        if shows is GRANTS and not (self._state.pieces.is_complete or self._serving.is_granting):
+            self._news.catch_up(peer)
         self._fetching.give_credit(peer)
         self._fetching.feed(peer, now)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 from manifests import bitfield_of
 from sim.solo import MANIFEST, Solo
@@ -18,6 +20,7 @@ from megalfs.engine.protocol.messages import (
     Request,
 )
 from megalfs.engine.protocol.meter import Meter
+from megalfs.engine.protocol.pipe import Pipe
 from megalfs.engine.protocol.topology import Tier
 from megalfs.engine.swarm.core.effects import Ban, Cancel, Completed, Fetch, PeerId, Send, Serve
 from megalfs.errors import RemoteProtocolError
@@ -62,6 +65,19 @@ def test_a_peer_that_holds_a_piece_gets_no_have_for_it() -> None:
     sends = solo.effects(Send)
     assert not [send for send in sends if isinstance(send.message, HaveRuns)]
     assert leecher not in {send.peer for send in sends}
+
+
+def test_a_leecher_that_turns_to_granting_learns_the_missed_haves_before_it_gets_credit() -> None:
+    """It would grant those pieces, and wait in vain for their announcement."""
+    solo = Solo("    ")
+    former = solo.join(1, "x   ")
+    solo.deliver(former, Run(0, 1))
+    solo.wait(1.0)
+    solo.effects(Send)
+    solo.hear(former, Granting(MANIFEST))
+    told, credit = (send.message for send in solo.effects(Send))
+    assert told == HaveRuns(MANIFEST, (Run(0, 1),))
+    assert isinstance(credit, Credit)
 
 
 def test_a_piece_that_another_leecher_holds_is_announced_later() -> None:
@@ -492,6 +508,25 @@ def test_unrequested_data_is_refused_and_its_sender_banned() -> None:
     answers = [solo.swarm.receiving(peer, 3, 1, now=0.0) for _ in range(5)]
     assert answers == [False] * 5
     assert [ban.peer for ban in solo.effects(Ban)] == [peer]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_late_answers_after_broken_lanes_are_no_offence(seed: int) -> None:
+    """Each break repeats all requests. The honest peer answers every request, in any order."""
+    solo, random = Solo(" " * 400, seed=seed), Random(seed)
+    peer = solo.join(1, "all", pipe=Pipe(round_trip_s=0.1))
+    asked: list[Run] = []
+    while not solo.swarm.is_complete:
+        effects = solo.swarm.effects()
+        assert not [each for each in effects if isinstance(each, Ban)]
+        asked += [Run(each.first, each.count) for each in effects if isinstance(each, Fetch)]
+        if random.random() < 0.3:
+            solo.swarm.interrupted(peer, now=solo.now)
+        else:
+            run = asked.pop(random.randrange(len(asked)))
+            solo.swarm.receiving(peer, *run, now=solo.now)
+            solo.swarm.verified(peer, *run, now=solo.now)
+        solo.wait(0.001)
 
 
 def test_more_than_was_asked_for_is_refused() -> None:
