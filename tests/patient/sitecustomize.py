@@ -18,4 +18,4 @@ def _next_step_after_answers(view: plan.PullView) -> object:
 
 
 plan.next_step = _next_step_after_answers
-relayed.PUNCH_S_MAX = 30.0
+relayed.PUNCH_S_MIN = relayed.PUNCH_S_MAX = 30.0

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, Protocol, TypeVar
 
 from megalfs.errors import MegalfsError
 
@@ -51,6 +51,22 @@ async def run_all(works: Iterable[Awaitable[None]]) -> None:
     for result in await asyncio.gather(*works, return_exceptions=True):
         if isinstance(result, BaseException):
             raise result
+
+
+class _Closable(Protocol):
+    def close(self) -> None: ...
+
+
+def abandon(dial: asyncio.Task[_Closable] | None) -> None:
+    """Cancels a dial that nobody needs, and closes its connection if it has made one."""
+
+    def close(ended: asyncio.Task[_Closable]) -> None:
+        if not ended.cancelled() and ended.exception() is None:
+            ended.result().close()
+
+    if dial is not None:
+        dial.cancel()
+        dial.add_done_callback(close)
 
 
 class Tasks:

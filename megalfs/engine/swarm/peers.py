@@ -39,7 +39,7 @@ from megalfs.engine.net.peer.sinks import BaseReader, LaneReporter, Sink
 from megalfs.engine.net.peer.stream import FIRST_BYTES, Reception, opens_stream
 from megalfs.engine.net.peer.tls import connect
 from megalfs.engine.net.sockets import SocketOptions, is_own_address, round_trip_s, tune, watch_network
-from megalfs.engine.net.tasks import Tasks, wait_at_most
+from megalfs.engine.net.tasks import Tasks, abandon, wait_at_most
 from megalfs.engine.net.threads import Pool
 from megalfs.engine.protocol.messages import (
     Answer,
@@ -315,7 +315,7 @@ class Peers:
             hello = await control.greeting()
             self._check(control.peer, hello)
         except BaseException:
-            _abandon(lane)
+            abandon(lane)
             connection.close()
             raise
         session = Session(
@@ -338,7 +338,7 @@ class Peers:
             session.lanes_wanted = 1
             self._tasks.start(self._dial_lane(session, Bulk.FROM_ANSWERER, lane))
         else:
-            _abandon(lane)
+            abandon(lane)
         return registered
 
     def accept(self, sock: socket.socket) -> None:
@@ -645,7 +645,7 @@ class Peers:
         if session.lanes_failed > 1:
             await wait_at_most(LANE_RETRY_S * 2.0**session.lanes_failed, session.closed)
         if session.is_closed:
-            _abandon(begun)
+            abandon(begun)
             return
         session.tickets_made += 1
         mode = Mode.PLAIN if session.is_plain else Mode.SEALED
@@ -872,18 +872,6 @@ class Peers:
             case _:
                 if (swarm := self._find_swarm(message.manifest)) is not None:
                     swarm.received(session, message)
-
-
-def _abandon(dial: asyncio.Task[socket.socket] | None) -> None:
-    """Ends a lane's dial, and closes its socket."""
-
-    def close(ended: asyncio.Task[socket.socket]) -> None:
-        if not ended.cancelled() and ended.exception() is None:
-            ended.result().close()
-
-    if dial is not None:
-        dial.cancel()
-        dial.add_done_callback(close)
 
 
 def _addresses_of(hello: Hello, host: str) -> list[HostPort]:

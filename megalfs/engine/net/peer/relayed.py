@@ -24,15 +24,19 @@ from megalfs.engine.net import socks
 from megalfs.engine.net.peer.connection import HANDSHAKE_S_MAX, Connection, DialRoute
 from megalfs.engine.net.peer.stream import PeerLink, Stream
 from megalfs.engine.net.sockets import reachable_host
+from megalfs.engine.net.tasks import abandon
 from megalfs.engine.protocol.node_key import NodeKey
 from megalfs.engine.protocol.relaying import CALL_MAGIC, RING_MAGIC, Ends, is_fit_to_meet
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import BusyError, MegalfsError, PolicyError, TemporaryError, UsageError
 
 MEET = "meet"  # the service that coordinates hole punching
-PUNCH_S_MAX = 1.0  # one SYN may get lost at a gateway that has not seen the other end's yet
+# The caller's SYN finds the other gateway open, so it needs one round trip. TCP would repeat it only after a second.
+PUNCH_ROUND_TRIPS = 2
+PUNCH_S_MIN = 0.25  # the other end may be busy
+PUNCH_S_MAX = 1.0
 PUNCH_AGAIN_S = 0.02  # after a gateway refused
-UNMET_S = 600.0  # the pause after failed hole punching: each attempt takes a second
+UNMET_S = 600.0  # the pause after failed hole punching, which delays a connection
 UNMET_MAX = 1000
 MEETINGS_A_MINUTE = 120  # limits the dials that callers and relays can trigger at a waiting node
 
@@ -78,13 +82,18 @@ class AtRelay:
         Raises:
             MegalfsError: as `Connection.shake`. TemporaryError may also mean that the key is not at this relay.
         """
-        sock = await self._meet()
-        if sock is not None:
-            with suppress(MegalfsError):  # another host answers at the address that the relay saw
-                return await Connection.over(
-                    sock, self._private, expected=self._key, way=DialRoute(again=self.again)
-                )
-        return await self._call()
+        spare: list[asyncio.Task[Connection]] = []  # a relayed connection opens during hole punching
+        try:
+            sock = await self._meet(meanwhile=lambda: spare.append(asyncio.create_task(self._call())))
+            if sock is not None:
+                with suppress(MegalfsError):  # another host answers at the address that the relay saw
+                    return await Connection.over(
+                        sock, self._private, expected=self._key, way=DialRoute(again=self.again)
+                    )
+            return await (spare.pop() if spare else self._call())
+        finally:
+            for call in spare:
+                abandon(call)
 
     async def _call(self) -> Connection:
         way = DialRoute(is_relayed=True, again=self.again)
@@ -101,25 +110,32 @@ class AtRelay:
             raise ConnectionError(str(error)) from error
         return sock
 
-    async def _meet(self) -> socket.socket | None:
+    async def _meet(self, *, meanwhile: Callable[[], None] = lambda: None) -> socket.socket | None:
         """Tries hole punching. Returns the direct connection, or None.
+
+        Args:
+            meanwhile: called once the node has agreed.
 
         Raises:
             MegalfsError: the node is unreachable even through the relay.
         """
         if socks.server():
             return None
-        now, pair = asyncio.get_running_loop().time(), (self._key, reachable_host("::"))
+        clock, pair = asyncio.get_running_loop().time, (self._key, reachable_host("::"))
+        now = clock()
         if now - _unmet.get(pair, -UNMET_S) < UNMET_S:
             return None
         link = PeerLink(await self._call(), self._call)
         try:
+            asked_at = clock()
             stream = await link.open(MEET)
             async with asyncio.timeout(HANDSHAKE_S_MAX):
                 place = _check_punch_address(
                     (await stream.receive()).decode(), stream.connection, is_near=True
                 )
-            sock = await _punch_hole(place, stream.connection)
+            meanwhile()
+            for_s = max(PUNCH_S_MIN, PUNCH_ROUND_TRIPS * (clock() - asked_at))
+            sock = await _punch_hole(place, stream.connection, min(for_s, PUNCH_S_MAX))
         except (BusyError, TemporaryError):
             return None  # this failure says nothing about the NATs
         except (MegalfsError, OSError, TimeoutError, ValueError):
@@ -187,7 +203,7 @@ async def answer_meeting(stream: Stream, take: Callable[[Guest], None], port: Ca
     await stream.accept()
     await stream.send(str(own).encode())
     await stream.finish()
-    if not is_one_network and (sock := await _punch_hole(place, connection)) is not None:
+    if not is_one_network and (sock := await _punch_hole(place, connection, PUNCH_S_MAX)) is not None:
         take(Guest.of(sock, DialRoute()))
 
 
@@ -207,10 +223,10 @@ def _check_punch_address(address: str, relayed: Connection, *, is_near: bool = F
     return place
 
 
-async def _punch_hole(place: HostPort, relayed: Connection) -> socket.socket | None:
+async def _punch_hole(place: HostPort, relayed: Connection, for_s: float) -> socket.socket | None:
     """Tries a simultaneous open from the port that the relay has seen. Returns None on failure."""
     loop, own = asyncio.get_running_loop(), relayed.socket.getsockname()
-    until = loop.time() + PUNCH_S_MAX
+    until = loop.time() + for_s
     while loop.time() < until:
         sock = socket.socket(socket.AF_INET6 if ":" in own[0] else socket.AF_INET, socket.SOCK_STREAM)
         try:
