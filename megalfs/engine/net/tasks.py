@@ -58,7 +58,7 @@ class _Closable(Protocol):
 
 
 def abandon(dial: asyncio.Task[_Closable] | None) -> None:
-    """Cancels a dial that nobody needs, and closes its connection if it has made one."""
+    """Cancels an unused connection attempt. Closes the connection if it is already open."""
 
     def close(ended: asyncio.Task[_Closable]) -> None:
         if not ended.cancelled() and ended.exception() is None:
