@@ -5,8 +5,6 @@ An emulated Python runs one kernel on 4 MiB of bf16 weights. The count of a run 
     scripts/arm build && python bench/bench_arm.py
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

@@ -6,8 +6,6 @@ Every node is a separate host behind a shaped link, so this needs root. `connect
 uses bundles. The other clone gets the history as bundles from the swarm, and the rest from the owner.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import statistics

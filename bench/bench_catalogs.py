@@ -8,8 +8,6 @@ megalfs has its default settings and a new root each time. So it also hashes and
 in part. The programs are those of tests/real/parts.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import json

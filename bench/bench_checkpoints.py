@@ -8,8 +8,6 @@ The weights are seeded noise, and new in each round. It needs root, rsync, and t
     python bench/bench_checkpoints.py [--mib 256] [--ranks 3] [--mbit 200] [--rounds 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -10,8 +10,6 @@ A pull of 1 MiB is subtracted from the loop's time. floor.c reads, encrypts, sen
 The row `small` times the start of a pull by name. The row `large` needs 45 GB of disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import os

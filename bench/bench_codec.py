@@ -10,8 +10,6 @@ the steps that `training_steps.py` has written to a directory. The rivals get th
     python bench/bench_codec.py [--mib 32] [--rounds 3] [--steps DIRECTORY] [--only-differences]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import struct

@@ -10,8 +10,6 @@ figure is the new bytes that it reports, minus the known bytes that it resends t
 installed, FastCDC 16/64/256 KiB alone stands in for its 64 KiB chunks.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -10,8 +10,6 @@ samples a second pull 1,000 times a second. Samples count if a thread holds the 
 A third pull adds up the CPU time under the lock exactly (lock_time.c).
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

@@ -6,8 +6,6 @@ Three real nodes run with the default intervals. The first owns the real reposit
 third listens. Every node knows all repositories before the clock starts.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -5,8 +5,6 @@
 It runs in a network namespace of its own (`unshare`), in which each simulated machine has its own address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -10,8 +10,6 @@ The Hub is tests/stand_in_hub.py, by http. Each machine is a network namespace w
 already, and share a `cluster_secret` and a tracker. The time runs from the first client's start to the last one's end.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

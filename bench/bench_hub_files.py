@@ -8,8 +8,6 @@ Programs trust the system's authorities and the Hub's certificate. `--suffix .tx
 With --together, N machines pull at once instead, and share a link of 20 Mbit/s to the Hub.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import resource

@@ -5,8 +5,6 @@
 The machines are those of bench_hub.py, on links of 1 Gbit/s. They name no tracker and no peer, and share no secret.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

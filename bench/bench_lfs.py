@@ -12,8 +12,6 @@ in-memory server. `clone` takes 200 of them from a node, which also serves stock
 `forge-small` (500 x 10 kB) push and clone with Gitea.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

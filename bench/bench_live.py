@@ -9,8 +9,6 @@ It needs root, and torch with transformers: in this environment, or in the one t
     python bench/bench_live.py [--model NAME] [--receivers 8] [--steps 3] [--mbit 1000]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

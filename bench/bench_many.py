@@ -13,8 +13,6 @@ disk. Run with two file counts to see how the costs grow.
 `--beside` has no rivals. It compares the CPU time of a pull and its seeder with that of another built checkout.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

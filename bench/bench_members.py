@@ -9,8 +9,6 @@ members   one tracker, one keeper and 10, 100 and 1,000 light members (`light_me
 Each machine is a network namespace. Packets are counted on its link, in both directions, with an MTU of 1,500.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

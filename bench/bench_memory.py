@@ -11,8 +11,6 @@ memory per session is not included.
 The publish calls the library on sparse files, which are read and hashed like any other.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import os

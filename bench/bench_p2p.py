@@ -6,8 +6,6 @@ Interleaved rounds on loopback; the ratio of medians is what counts, since the m
 through the client's own node (helper -> Unix socket -> node -> TLS -> node -> upload-pack), as users have it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -8,8 +8,6 @@ library, `megalfs publish` the command with its arguments, progress and link. A 
 first: it writes the bytecode, which an installed package has.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

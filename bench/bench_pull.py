@@ -15,8 +15,6 @@ around the process; the whole process of megalfs, with the start of its interpre
 that is not counted comes first: it writes the bytecode, which an installed package has.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

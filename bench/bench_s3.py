@@ -6,8 +6,6 @@ MinIO runs on the same host, with TLS and no limit of the rate. Times are those 
 as medians of interleaved rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

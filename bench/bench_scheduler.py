@@ -8,8 +8,6 @@ in megalfs/engine/swarm/reports.py.
     python bench/bench_scheduler.py [--seconds 5]
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import time

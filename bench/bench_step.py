@@ -9,8 +9,6 @@ weights get their name, and the name switches. It needs root, curl and safetenso
     python bench/bench_step.py [--mib 2048] [--rounds 3] [--mbit 100000]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -23,8 +23,6 @@ F/min d_i, N F/(u_s + sum u_i)). The bound with store and forward of pieces (Mun
 sent until the last receiver finished, headers included, in file sizes per receiver.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ Node to node over https: the puller knows the node as an origin, takes the manif
 byte, with the SHA-256 proof or a trusted key. curl verifies nothing. Method and columns are bench_pull.py's.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

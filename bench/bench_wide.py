@@ -7,8 +7,6 @@ caches. Nodes run before the clock starts, except those that git starts. A plain
 a pull does. The table has medians of interleaved rounds, and begins with the worst ratio.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

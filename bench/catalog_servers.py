@@ -4,8 +4,6 @@ Run them in a network namespace without a way out. As a program, this file is th
 follows "Token Authentication Specification" and "OAuth2 Token Authentication" in distribution's documentation.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl

@@ -3,8 +3,6 @@
 python bench/chart.py
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from html import escape

@@ -4,8 +4,6 @@ Card N of host H is the device ethN, with the address 10.66.N.H. Each card has a
 out. htb shapes what a card sends. With a cap, nftables gives each connection an htb class of its own. Needs root.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

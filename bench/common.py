@@ -1,7 +1,5 @@
 """What the benchmarks share: a synthetic model, a free port, a table, and a line about the machine."""
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

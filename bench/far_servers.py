@@ -1,7 +1,5 @@
 """The servers and clients of bench_far.py: nginx, rsync, the stand-in for the Hub, and two versions of megalfs."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -7,8 +7,6 @@ prints the goal and the time.
     python bench/light_members.py TICKET_FILE COUNT NAMES
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -6,8 +6,6 @@ tests/heavy run it.
     python bench/live_trainer.py MODEL      a model of the Hub, or `tiny` for a Llama of 4M random weights
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -6,8 +6,6 @@ machine that has run Docker, br_netfilter would, at 3 % of the CPU.) Needs root 
 id, so two runs do not collide. Everything is removed on exit.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -4,8 +4,6 @@ A rival is a `Rival`: how one download is started, and which servers' CPU second
 are not installed are skipped with a line that says so.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

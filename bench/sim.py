@@ -15,8 +15,6 @@ node's state after one step in 200. At the end, every live node must be complete
     python bench/sim.py [--seed 1] [--only 1,4] [--processes 2]
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import multiprocessing

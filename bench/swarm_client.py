@@ -5,8 +5,6 @@ swarm_client.py ROOT OUT LISTEN TARGET SOURCE...    (run by bench_swarm.py, insi
 A SOURCE is a peer (HOST:PORT) or an origin (http://...).
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -5,8 +5,6 @@ It needs torch and transformers, which `make` does not install. TEXT has at leas
     python bench/training_steps.py TEXT DIRECTORY
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

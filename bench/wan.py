@@ -4,8 +4,6 @@ tbf limits what each far host sends. wirefilter delays and drops frames between 
 many kernels of virtual machines lack netem. Without a delay, all hosts are on one bridge.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

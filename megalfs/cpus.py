@@ -4,8 +4,6 @@ All callers share one count of threads. So a file that is verified beside thirty
 file gets them all. The count also bounds the memory, since a work holds about 9 MiB of buffers at most.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import queue

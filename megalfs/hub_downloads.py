@@ -5,8 +5,6 @@
 Files come from peers and the Hub together. They go into the Hub's usual cache, where all other programs find them.
 """
 
-from __future__ import annotations
-
 import glob
 import hashlib
 import importlib

@@ -3,8 +3,6 @@
 A scheme is imported only if a TARGET or this disk calls for it. So a plain pull runs in the engine alone.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

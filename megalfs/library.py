@@ -5,8 +5,6 @@ environment and the settings files, as `megalfs config show` lists them. This mo
 A function may be called from any thread, even one with a running event loop: it runs its own loop in another thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

@@ -4,8 +4,6 @@ The methods of `Path` return False or nothing in that case. A file on a failed m
 a missing mark can free a checkpoint or open a file.
 """
 
-from __future__ import annotations
-
 import errno
 import fnmatch
 import os

@@ -31,8 +31,6 @@ Experiments that gained nothing (bench/NOTES.md has the method):
 - Not tried: cut points with NEON, which has no gather and looks up only 64 bytes at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Buffer, Iterable
 from typing import TYPE_CHECKING, Final
 

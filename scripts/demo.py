@@ -4,8 +4,6 @@ A publishes, B, C and D pull and seed, E pulls from all four at once, F is kille
 claim that is printed is checked here, without megalfs: SHA-256 by hashlib, bytes by what the nodes report.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -3,8 +3,6 @@
 .venv/bin/python scripts/fleet_picture.py [FILE]
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -3,8 +3,6 @@
 It lays the options out itself, since argparse's help depends on the version of Python and the terminal's width.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import re

@@ -4,8 +4,6 @@ A liar is an unmodified node on a root with a false index. Only the `ODDITIES` a
 file as their program.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

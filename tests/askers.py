@@ -1,7 +1,5 @@
 """Asks a node over the wire who may read its blobs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from hashlib import sha256

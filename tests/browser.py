@@ -1,7 +1,5 @@
 """A page as a person sees it, in a real browser: its text, its picture, and whether it fits."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import shutil

@@ -1,7 +1,5 @@
 """Machines behind a home NAT gateway: it blocks inbound connections, and outbound ones use its address."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

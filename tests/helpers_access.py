@@ -1,7 +1,5 @@
 """Reads and sets the access to blobs in a root, without a node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

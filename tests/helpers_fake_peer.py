@@ -1,7 +1,5 @@
 """A peer whose states, announcements and bundles a test chooses."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import threading

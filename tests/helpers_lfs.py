@@ -1,7 +1,5 @@
 """Test users, each with a home, a root, git and git-lfs. They run real processes, on loopback only."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

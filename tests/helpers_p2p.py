@@ -1,7 +1,5 @@
 """Connected nodes and their git clients as real processes, and a fake peer that sends false data."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Helpers for the store's tests: roots, files, and subprocesses that can be killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

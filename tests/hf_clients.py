@@ -1,7 +1,5 @@
 """The Hub's own clients, unmodified: each version in an environment of its own."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Nodes that answer for the Hub, in the test's own process; and caches as the Hub's clients write them."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Models of three files that machines keep, and programs that read them meanwhile."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

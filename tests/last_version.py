@@ -1,7 +1,5 @@
 """The releases before this one: wheels, built from their commits when first needed and kept in `.cache`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

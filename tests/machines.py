@@ -5,8 +5,6 @@ LAN. Commands are those that are installed, found on PATH, typed into a shell; w
 screen is what a person would read. Needs root and iproute2: `lan` skips where these are missing, and says so.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import itertools

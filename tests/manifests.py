@@ -1,7 +1,5 @@
 """Helpers for tests of manifests: random bytes, and the manifest that a publisher would make of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Nodes in the test's own process. No interpreter is started, and a test can inspect their state."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence

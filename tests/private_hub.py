@@ -1,7 +1,5 @@
 """A cluster whose owner `acme` is reserved, beside a stand-in for the public Hub."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager

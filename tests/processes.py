@@ -3,8 +3,6 @@
 A server listens on port 0 and says in its `ready` record which port it got, so two tests never race for one.
 """
 
-from __future__ import annotations
-
 import atexit
 import http.client
 import json

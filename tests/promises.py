@@ -4,8 +4,6 @@ A scene calls every promised route and command once. It records the fields and t
 `released.json` holds those of the released version; `python tests/promises.py` writes it at a release.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

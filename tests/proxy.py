@@ -3,8 +3,6 @@
 It stands in front of an honest node, so what a test sees is a bad path, not another program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """A real S3 server for tests: moto's, with one empty bucket, `s3://models`."""
 
-from __future__ import annotations
-
 import http.client
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs a test's own HTTP handler on loopback."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

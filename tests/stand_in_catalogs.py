@@ -5,8 +5,6 @@ Storage, List Blobs and Get Blob of Azure, RFC 9110, and the OCI distribution sp
 `real/catalogs` runs real servers and emulators instead. Each `Source` puts models there, for the tests of all schemes.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -4,8 +4,6 @@ Large files are redirected to a "CDN" under another host name by a signed URL, s
 real one does it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """An untrusted peer with its own key, which sends arbitrary messages in the node protocol."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

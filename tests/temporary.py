@@ -1,7 +1,5 @@
 """A pytest plugin that leaves nothing in the temporary directory. Only the files of failed tests stay."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """A cancelled pull leaves no open file in its program, whichever call to the disk is running."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Each stage uses the cores that the process may use. The kernels sleep here, so two real cores stand for sixteen."""
 
-from __future__ import annotations
-
 import os
 import resource
 import threading

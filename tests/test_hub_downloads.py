@@ -1,7 +1,5 @@
 """Tests of the model functions that mirror the Hub's own."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Checks the import rules of DESIGN.md section 1, a few conventions, and that documents match the code."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import re

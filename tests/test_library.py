@@ -1,7 +1,5 @@
 """`import megalfs`: the functions, as programs and notebooks call them."""
 
-from __future__ import annotations
-
 import asyncio
 import pydoc
 import re

@@ -1,7 +1,5 @@
 """The Python API does not depend on its program's event loop, its forks, or a DNS server that it can do without."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The library accepts its own results as arguments."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

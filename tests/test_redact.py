@@ -1,7 +1,5 @@
 """Secrets of URLs, and local paths, are left out of what is shown."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

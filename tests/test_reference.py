@@ -1,7 +1,5 @@
 """The generated pages of docs/reference match the code."""
 
-from __future__ import annotations
-
 import re
 import runpy
 

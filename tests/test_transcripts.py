@@ -18,8 +18,6 @@ Comments, which readers do not see, set up what the page assumes:
     <!-- ann$ git config --global user.name Ann -->
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A UDP proxy between a client and a server: it keeps what passes, and can change the client's address."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

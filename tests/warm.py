@@ -10,8 +10,6 @@ warm process for the command, passes signals on to it, and ends as it ends. The 
 the same namespaces.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -4,8 +4,6 @@
 key. Only members may ask, and only their answers count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

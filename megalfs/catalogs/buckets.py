@@ -4,8 +4,6 @@ A version of an object is known by its ETag and size. The clouds' checksums are 
 S3's `ChecksumSHA256` is a hash of hashes, and not every call says so.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol

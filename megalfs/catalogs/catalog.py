@@ -5,8 +5,6 @@ have the listed ETag, or the file comes from one answer. A file from a peer or f
 this node has read at the source, with its own login. Only members may ask for or report an alias.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct

@@ -6,8 +6,6 @@ only become the partial of the ordinary pull, which checks them against the mani
 So a chain that breaks costs only time. Only members may ask, and a chain stays within one zone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ That request asks for the whole file, and its headers make the listing. The body
 buffer. A small file is read from it. A large one is too, unless a second request shows that the link stays valid.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from weakref import WeakSet, finalize
 

@@ -1,7 +1,5 @@
 """Finds logins where other tools keep them: Docker's and Podman's files, their helpers, Ollama's key, `.netrc`."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

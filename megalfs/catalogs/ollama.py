@@ -4,8 +4,6 @@ Ollama never checks a blob that exists, so each one that is there is hashed. The
 makes the model appear. A store of another user, or one in a newer layout, is filled through Ollama's API instead.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Chooses the catalog of an address, and repeats its failed listings."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

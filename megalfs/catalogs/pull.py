@@ -1,7 +1,5 @@
 """Pulls one address. Its files are staged, which makes the listing a tree, and the engine gives them their names."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

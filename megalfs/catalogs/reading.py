@@ -5,8 +5,6 @@ only bytes that were synced before their count was written; that count follows t
 without an id is read from one answer, since nothing would tell two versions apart.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

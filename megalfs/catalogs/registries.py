@@ -3,8 +3,6 @@
 The protocol is the OCI distribution specification, with Docker's token authentication.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import secrets

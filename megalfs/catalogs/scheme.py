@@ -1,7 +1,5 @@
 """Adds buckets, URLs and registries to a pull: the `Scheme` of `engine/pull/options.py`."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 

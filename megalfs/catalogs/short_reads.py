@@ -1,7 +1,5 @@
 """Reads the short files of a data set by `engine/net/web/short_gets.py`. A `Reader` takes those that it leaves out."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit

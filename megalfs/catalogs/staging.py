@@ -19,8 +19,6 @@ A staged file is hidden beside its destination, and is served to the cluster. Th
 Without hard links and reflinks, as on exFAT, a pull needs twice the model's size until it ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -4,8 +4,6 @@ Mirrors and load balancers may give one file many ETags. Such a file has no id, 
 gets a mark instead, which tells `keep` when to read it again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import re

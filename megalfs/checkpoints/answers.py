@@ -1,7 +1,5 @@
 """A node's part in checkpoints: it says what it has, fetches copies, stores commits and pins, and frees saves."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ PREFIX/checkpoints/<name>/<seq>-step-<step>   the version's `Commit` as JSON, wh
 """
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import hashlib
 import io
 from collections.abc import Iterable, Iterator

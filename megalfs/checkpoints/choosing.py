@@ -1,7 +1,5 @@
 """Chooses the version that a job restores: the name's, or one that the job has asked for. It never guesses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

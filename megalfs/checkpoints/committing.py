@@ -4,8 +4,6 @@ A commit has three steps. The holders store the note; then the name follows it; 
 before the second step leaves the previous version.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Makes machines copy the files of a save. Saves, restores and repairs all use it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

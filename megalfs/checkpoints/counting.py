@@ -1,7 +1,5 @@
 """What commands ask about checkpoints: the copies of each version for `ls`, `versions` and `fleet`, and pins."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 

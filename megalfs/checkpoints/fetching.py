@@ -1,7 +1,5 @@
 """Pulls files into the saves of this machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Asks the machines that matter about one run: those of the job, the trackers, and the holders that these know."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

@@ -1,7 +1,5 @@
 """The calls about checkpoints between members."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Reads parts of a version's files, from this disk or from holders. Every byte is verified before it is handed out."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Iterator, Sequence

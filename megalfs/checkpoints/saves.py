@@ -9,8 +9,6 @@ KEEP_DIR/.checkpoints/HASH OF THE NAME/
         .commit     the `Note` after that
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -4,8 +4,6 @@ A run gets a round when one of its holders is missed or returns, or a file is da
 few in the run's list, whatever the number of runs. Beside that, one run after the other gets a round, slowly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect

@@ -1,11 +1,8 @@
 """Acts on the rules of `core/freeing.py`: it frees saves, spreads pins, and replaces lost copies."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -17,11 +14,9 @@ from megalfs.checkpoints.core.placing import SPARES, copies_of
 from megalfs.checkpoints.fetching import LOST_S
 from megalfs.checkpoints.holders import Holders, Machine, shown
 from megalfs.checkpoints.messages import PEERS_MAX, TREE, Book, WantedHold, WantedTidy
+from megalfs.checkpoints.saves import Saves
 from megalfs.engine.formats.ids import Oid
 from megalfs.errors import NotFoundError, PolicyError, TemporaryError
-
-if TYPE_CHECKING:
-    from megalfs.checkpoints.saves import Saves
 
 
 def fates_now(

@@ -3,8 +3,6 @@
 Everything heavier than argparse is imported when a value is read, so `--version` and `--help` stay quick.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`megalfs auth`: the key of this node, and of its user on Nostr."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """What `ls`, `versions`, `fleet`, `pin`, `gc` and `unpublish` do and say about checkpoints."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Collection, Sequence

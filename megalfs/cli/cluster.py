@@ -1,7 +1,5 @@
 """`megalfs cluster`: starts, joins and leaves a cluster, replaces its secret, and says which key owns a name."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command, add_group, add_many, host_port, kept_name, node_key

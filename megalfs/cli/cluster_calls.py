@@ -1,7 +1,5 @@
 """Lets a command ask its cluster: through the root's node, else by itself as a member, else through another user's."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial

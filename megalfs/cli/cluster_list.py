@@ -1,7 +1,5 @@
 """`megalfs ls --cluster`: the names and the published paths of all members."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from megalfs.cli.checkpoints import checkpoint_row, cluster_checkpoints

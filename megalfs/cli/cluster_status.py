@@ -1,7 +1,5 @@
 """`megalfs cluster status` and `end-old-secret`. Both connect to each member, whose proofs show its secrets."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING

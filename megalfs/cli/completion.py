@@ -3,8 +3,6 @@
 The answer's first line says what the others are: `words`, `names` that need quoting, or `files` if paths fit too.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """`megalfs config`: every setting, what it means, and where its value comes from; changing one."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command, add_group, add_sharing, may_be_empty

@@ -1,7 +1,5 @@
 """The context of a command: its arguments, the printer, and the resulting root and settings."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`megalfs csi`: the plugin that gives Kubernetes pods the models of this machine's node as volumes."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from importlib.util import find_spec

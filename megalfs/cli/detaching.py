@@ -3,8 +3,6 @@
 So its progress, its links and its errors appear as without the flag, and the command has its exit code.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

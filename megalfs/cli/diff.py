@@ -1,7 +1,5 @@
 """`megalfs diff`: what differs between two versions, down to their tensors."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Each finding has an observation, and an id that scripts may rely on. A problem also has a suggested fix.
 """
 
-from __future__ import annotations
-
 import shutil
 import socket
 import sqlite3

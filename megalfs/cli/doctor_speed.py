@@ -1,7 +1,5 @@
 """`megalfs doctor --speed HOST`: measures a transfer from another member, and names what limits it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

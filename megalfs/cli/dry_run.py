@@ -1,7 +1,5 @@
 """`pull --dry-run`: describes each TARGET, lists its files, and shows what the pull would remove or replace."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

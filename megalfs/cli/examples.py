@@ -1,7 +1,5 @@
 """Examples that can be typed, for the help of each command and for the reference."""
 
-from __future__ import annotations
-
 # What follows `megalfs`. A remark may follow ` # `.
 _EXAMPLES = {
     "auth export": ["auth export --ssh ~/.ssh/megalfs"],

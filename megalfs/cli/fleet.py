@@ -1,7 +1,5 @@
 """`megalfs fleet`: shows which machines have their subscribed names, and which need attention."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

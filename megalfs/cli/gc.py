@@ -1,7 +1,5 @@
 """`megalfs gc`: frees what nothing holds, and says what stays, why, and what frees it."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`megalfs help` and `megalfs completion`: the commands that explain the others."""
 
-from __future__ import annotations
-
 import argparse
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 A command or flag that no table names still appears: under `more`, or under `options`.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 

@@ -7,8 +7,6 @@ Without a TARGET, they only get a warning, only the large files of found models 
 skipped.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import nullcontext

@@ -3,16 +3,11 @@
 Lower layers do not know which command called them, and their hints name the flags of `pull`.
 """
 
-from __future__ import annotations
-
+import argparse
 import re
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from megalfs.cli.help import commands_of, flags_of
-
-if TYPE_CHECKING:
-    import argparse
 
 # Command names of other programs, and their megalfs equivalents.
 COMMAND_SYNONYMS = {

@@ -1,7 +1,5 @@
 """Commands that inspect and maintain the root: `ls`, `info`, `verify`, `repair`, `gc`, `pin`, `doctor`."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

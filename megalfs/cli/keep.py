@@ -1,7 +1,5 @@
 """`megalfs keep` and `megalfs drop`: subscriptions, which the local node holds in their newest version."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import threading

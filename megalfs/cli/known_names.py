@@ -1,7 +1,5 @@
 """The names that a user may mean: for completion, and for the hint after a misspelt one."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 

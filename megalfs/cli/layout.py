@@ -1,7 +1,5 @@
 """Fits text to the width of a terminal. Pipes get none of this."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable, Sequence

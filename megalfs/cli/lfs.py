@@ -1,7 +1,5 @@
 """`megalfs lfs`: make git-lfs use the swarm, for a user and for a repository."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Batch systems and login nodes limit a process's address space."""
 
-from __future__ import annotations
-
 import resource
 
 STACK_BYTES = 8 << 20  # the usual `ulimit -s`

@@ -4,8 +4,6 @@ Under systemd the journal adds the time, and reads the level from the start of t
 value that is not a plain word is quoted, so that a peer cannot forge a log line.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

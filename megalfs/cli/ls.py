@@ -1,7 +1,5 @@
 """`megalfs ls`: lists the root's files and directories, and the cached Hub models."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 Everything heavy is imported by the command that needs it: `megalfs --version` reads argparse and little else.
 """
 
-from __future__ import annotations
-
 import argparse
 import atexit
 import errno

@@ -1,7 +1,5 @@
 """Prints log records as the messages of a command."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Adds the next step to a failed command's hint. The layer that fails knows neither what was typed, nor what exists."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

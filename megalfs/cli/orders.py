@@ -1,7 +1,5 @@
 """The operator's orders on the command line: `keep --on`, `drop --on`, `gc --on` and `cluster owner`."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`megalfs persona`: separate identities, and which of them a command runs as."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`megalfs name`: names of the user's choice for keys, as in `git clone p2p://ann/tiny`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs import on_disk

@@ -3,8 +3,6 @@
 Both pass through a file. Peers fetch pieces in any order, and stdout gets only bytes that are verified.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Process setup for servers: the limit on open files, and guarding and reloading the settings."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -6,18 +6,13 @@ promised intervals (JSON at least twice a second) must hold while the event loop
 `HashProgress` is for commands that only read and hash: publish, verify, repair.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import Protocol, Self
 
-from megalfs.cli.ui import clock_text, fit, plain, rate_text, share_text, size_text
+from megalfs.cli.ui import Ui, clock_text, fit, plain, rate_text, share_text, size_text
 from megalfs.engine.protocol.tally import LOGIN_PHASE, Snapshot
-
-if TYPE_CHECKING:
-    from megalfs.cli.ui import Ui
 
 JSON_INTERVAL_S = 0.4  # promised: at least twice a second
 BAR_INTERVAL_S = 0.1

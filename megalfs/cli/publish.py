@@ -1,7 +1,5 @@
 """`megalfs publish`: chunk, hash, index and sign files in place; print the links that pull takes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -4,8 +4,6 @@ This machine pulls the files once and publishes them in place, so they keep the 
 has its own directory in `keep_dir`, since a rollback needs the earlier files.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """`megalfs pull`: fetch, verify, and share while fetching."""
 
-from __future__ import annotations
-
 import gc
 import os
 from pathlib import Path

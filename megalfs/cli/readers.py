@@ -1,7 +1,5 @@
 """Tells users who can read a blob and why. `ls` and `info` show this."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ A lease at the node pins the version. The program also inherits a lock on it, so
 and a node that was down for longer than the lease.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -1,7 +1,5 @@
 """Runs one coroutine as a command: signals ask it to stop, and a second signal kills."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

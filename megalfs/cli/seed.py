@@ -1,7 +1,5 @@
 """The parts of `megalfs seed` beyond starting a node: using a running node, naming what else is served, `--watch`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """`megalfs send` and `megalfs receive`: one transfer, with a code that can be read out on the phone."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """Commands about the node that serves: `seed`, `node start|stop|reload|list|info`, `tracker`, `status`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

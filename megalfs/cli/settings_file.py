@@ -1,16 +1,15 @@
 """Changes keys of a settings file, and keeps everything else in it: other keys, comments, order and line ends."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import tomlkit
+from tomlkit import TOMLDocument
 from tomlkit.items import Array
 
 from megalfs import on_disk
@@ -23,9 +22,6 @@ from megalfs.engine.disk.syncs import fsync_dir
 from megalfs.errors import ConfigError
 from megalfs.syntax.text import decode_text
 from megalfs.syntax.toml import parse_toml
-
-if TYPE_CHECKING:
-    from tomlkit import TOMLDocument
 
 type Value = str | bool | int | Sequence[str]
 

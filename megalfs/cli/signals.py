@@ -4,8 +4,6 @@ A signal becomes an exception in whatever code is running. Python drops an excep
 collector or in a finalizer, and libraries turn one during their import into another. So the signal is remembered too.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from types import FrameType

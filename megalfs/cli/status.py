@@ -1,7 +1,5 @@
 """`megalfs status` and `megalfs node list`: the state of this root's node."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, cast

@@ -1,7 +1,5 @@
 """`megalfs cluster init`, `join` and `leave`: print a ticket, make a machine a member by one, and undo that."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

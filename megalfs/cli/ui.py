@@ -9,8 +9,6 @@ Messages are lower case, start with `megalfs:` and have no full stop. Names are 
 everything that a terminal could interpret (escape codes, newlines, direction marks), in every line.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

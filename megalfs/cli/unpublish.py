@@ -1,7 +1,5 @@
 """`megalfs unpublish`: stop serving files, or withdraw a name. Files stay on the disk."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from contextlib import suppress

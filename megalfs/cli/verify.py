@@ -1,7 +1,5 @@
 """`megalfs verify`: hashes the root's files and the cached Hub models again."""
 
-from __future__ import annotations
-
 import glob
 import os
 import shlex

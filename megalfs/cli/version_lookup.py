@@ -1,7 +1,5 @@
 """Asks which versions a name has, and which one `NAME@REV` means."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 `versions` asks up to 50 machines from each tracker.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Callable

@@ -7,8 +7,6 @@ text. Any other type has a `Form`. A setting whose default is a tuple or a froze
 import is written as a string.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from enum import Enum, auto

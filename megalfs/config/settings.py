@@ -1,7 +1,5 @@
 """The settings of all parts as one flat value."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec import defstruct

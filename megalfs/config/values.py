@@ -1,7 +1,5 @@
 """Words, addresses and paths, as settings and flags spell them. Each parser imports its type when it is first used."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

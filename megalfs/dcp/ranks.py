@@ -1,7 +1,5 @@
 """The ranks of the running `dcp.save` or `dcp.load`. Torch passes them to no method of a storage."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Sequence
 

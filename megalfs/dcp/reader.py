@@ -1,7 +1,5 @@
 """Restores one rank's part of a checkpoint."""
 
-from __future__ import annotations
-
 import io
 import math
 from typing import Any

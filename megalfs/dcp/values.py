@@ -3,8 +3,6 @@
 A save loads each such value once, so that it can warn of one that a restore would refuse.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import threading

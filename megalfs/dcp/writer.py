@@ -1,7 +1,5 @@
 """Writes one rank's part of a checkpoint in torch's own format. Each file is copied while the next is written."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import io

@@ -1,7 +1,5 @@
 """The library's entry points: run a pull, run a node. The command line and all other front ends use them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

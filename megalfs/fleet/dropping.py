@@ -1,7 +1,5 @@
 """Refuses an order to drop a name that would leave the cluster without its version."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

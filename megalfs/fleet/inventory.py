@@ -1,7 +1,5 @@
 """Lists the names and the published paths of all members, and counts the whole copies of each."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

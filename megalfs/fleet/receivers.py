@@ -3,8 +3,6 @@
 A node knows the machines that report to its cluster's tracker, and the peers that wait for the name's changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

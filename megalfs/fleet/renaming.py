@@ -1,7 +1,5 @@
 """Points a name to a version that is published already. A version is an entry in the answer of `versions_of`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The cluster's checkpoints, as `megalfs fleet` and the page show them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 A viewer may only watch. So the document has no path, and no SHA-256, with which a public file could be fetched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Reports this machine's kept names to trackers, and shows all machines at `GET /v1/fleet` and `/`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ may have a version. Each machine is asked whether its copy is complete, since a 
 arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Gets the fleet from a tracker, and makes the one document that the page, `megalfs fleet` and programs read."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Finds out what the fetches of this machine wait for: its disk, its link or its sources."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING

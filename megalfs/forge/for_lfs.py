@@ -4,8 +4,6 @@ git-lfs stores and serves the large files of shared repositories. `SharedRepos` 
 other names are the forge's values, and its functions on a git directory.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

@@ -7,8 +7,6 @@ git ignores a missing include, and would then commit under the user's name. So r
 `gitconfig` outside the root, which stays when the root is moved or deleted.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

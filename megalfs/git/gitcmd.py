@@ -6,8 +6,6 @@ read an argument list. git still reads a repository's own config, so megalfs ope
 or has shared.
 """
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import os

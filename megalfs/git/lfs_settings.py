@@ -7,8 +7,6 @@ Everything that needs one of them asks here, so that megalfs and git-lfs agree. 
 The agent of git-lfs imports this file, so it needs the standard library only.
 """
 
-from __future__ import annotations
-
 import os
 
 TYPE_CHECKING = False  # `typing` costs 8 ms

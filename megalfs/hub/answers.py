@@ -5,8 +5,6 @@ Hub refuses, limits or masks it, the request is repeated with the client's token
 A branch is looked up when a client's load begins, and otherwise once a minute.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading

@@ -9,8 +9,6 @@ The token goes to the Hub, and to huggingface.co if a mirror redirects there. It
 and into no error or log.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -10,8 +10,6 @@ Python, and no `socks`; otherwise only public models load after the expiry. `HF_
 `HF_TOKEN` is then ignored. `keep` uses a new login within seconds.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -23,8 +23,6 @@ neighbours' one with the most bytes. If no cache has the commit of a public mode
 take a newer one that a neighbour has loaded or pulled. A node that has not stored the branches names only `main`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

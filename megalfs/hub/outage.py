@@ -41,8 +41,6 @@ A plain client does better in these cases:
   gets none.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

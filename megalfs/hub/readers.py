@@ -1,7 +1,5 @@
 """Gives files the readers that the Hub's answers allow: everyone, or the keys of `allow_keys`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.engine.store.reasons import HUB, Reasons, gated

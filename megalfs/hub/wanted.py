@@ -1,7 +1,5 @@
 """One file of a model that a client asks for, and the Hub as that client sees it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Checks that complete versions still have their files, and measures the disk that holds them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Fetches the versions of a plan, a few at a time, and reserves disk space for each."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -6,8 +6,6 @@ makes a tree of their files and signs it for itself. All versions are then fetch
 
 # ruff: noqa: ARG002, B027 - the defaults ignore their arguments, or do nothing
 
-from __future__ import annotations
-
 import hashlib
 import time
 from abc import ABC, abstractmethod

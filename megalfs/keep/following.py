@@ -3,8 +3,6 @@
 Only this file knows the kinds of `Follower`, and which names each takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Iterable

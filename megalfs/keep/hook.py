@@ -1,7 +1,5 @@
 """Runs the configured hook when a name switches to another version. Its output goes to the log."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ A machine asks the trackers in their order, and proposes each answer to the next
 The machine remembers what it has taken, and stays on that while the job runs here or no tracker answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

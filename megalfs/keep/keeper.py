@@ -8,8 +8,6 @@ The keeper itself plans and removes. `Links`, `Fetches` and `Checks` do the othe
 `Reports` reads them all, and `KeepRoutes` takes the requests of commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -6,8 +6,6 @@ A kept URL is compared by its ETag. If that varies, the node compares 48 KiB of 
 of it once a day.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -4,8 +4,6 @@ This module also records the Hub's URLs of the files, and the commit of each tre
 the branch moves on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import threading

@@ -1,7 +1,5 @@
 """Subscriptions to published names: asks the nodes and buckets for the newest record of a trusted key."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Set

@@ -1,7 +1,5 @@
 """The subscriptions and versions of this machine, which all parts of the keeper read and change."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

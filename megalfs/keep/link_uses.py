@@ -3,8 +3,6 @@
 Linux updates that time at each use while the link's mtime lies in the future. `readlink` is a use too.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

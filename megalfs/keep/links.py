@@ -6,18 +6,16 @@ A channel's version appears at its main name's path, unless the machine also kee
 name by a subscription of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from megalfs import on_disk
+from megalfs.config import Settings
 from megalfs.engine.disk.mounts import MountHangError, watched
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError
@@ -29,9 +27,6 @@ from megalfs.keep.hook import HookRunner, StepOf
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.loads import Loads
 from megalfs.keep.versions import Hook, changed_links, lead_to, without_rivals
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
 
 WAITING_S = 1.0  # between the looks at a switch that waits
 

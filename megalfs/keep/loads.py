@@ -4,8 +4,6 @@ A hook may ask a server to reload, so every open during its run is taken for the
 name's link shows that another program has come through the link meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -7,8 +7,6 @@ rollback.
 The sources count as lost after 3 s without a peer, or 30 s without a byte. Verified bytes are kept.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING

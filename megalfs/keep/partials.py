@@ -1,7 +1,5 @@
 """Moves the partials of abandoned versions to the version that replaces them, so that its fetch resumes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path

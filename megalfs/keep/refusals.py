@@ -1,16 +1,11 @@
 """Lets a refused login rest. A node that sent it at each poll would get its account locked."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from copy import copy
-from typing import TYPE_CHECKING
 
 from megalfs.engine.net.retries import REFUSED_S
 from megalfs.errors import NotAuthorisedError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
 
 
 class Refusals:

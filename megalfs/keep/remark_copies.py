@@ -1,7 +1,5 @@
 """Copies the remarks of followed versions from their sources. They tell a version's step, and outlast its publisher."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING

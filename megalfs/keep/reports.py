@@ -1,13 +1,10 @@
 """Reports the state of each kept name to `keep`, `status` and the fleet. It changes nothing."""
 
-from __future__ import annotations
-
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from itertools import chain
 from math import ceil
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -31,10 +28,6 @@ from megalfs.keep.follower import Silence
 from megalfs.keep.following import Following
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.links import Links
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 ALONE = "no tracker has answered, so other machines of the job may have another version"
 

@@ -3,8 +3,6 @@
 It only records the damage. The keeper and the checkpoints' service then fetch the file again, as for one that is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import hashlib

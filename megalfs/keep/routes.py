@@ -1,22 +1,22 @@
 """The routes with which `keep`, `drop`, `gc` and `megalfs.follow` on this machine change its subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from aiohttp import web
 from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
+from megalfs.config import Settings
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.node.http.callers import Users
-from megalfs.engine.node.http.guard import NEEDS_TOKEN
+from megalfs.engine.node.http.guard import NEEDS_TOKEN, Guard
 from megalfs.engine.node.http.local_routes import LocalRoute, json_route
 from megalfs.engine.protocol.health import Kept
+from megalfs.engine.protocol.signing import SigningKey
 from megalfs.keep.checks import CHECK_NOW_S_MAX, Checks
 from megalfs.keep.core.keep import (
     Location,
@@ -34,12 +34,7 @@ from megalfs.keep.ledger import Ledger
 from megalfs.keep.links import Links
 from megalfs.keep.reports import Reports
 from megalfs.keep.versions import spelled_as, usage
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.engine.node.http.guard import Guard
-    from megalfs.engine.protocol.signing import SigningKey
-    from megalfs.syntax.hostport import HostPort
+from megalfs.syntax.hostport import HostPort
 
 RENEWED_S = 10.0
 ANSWER_S_MAX = 5.0  # a waiting client then shows progress and asks again

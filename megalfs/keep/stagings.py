@@ -3,8 +3,6 @@
 They are staged below `.versions`, and the fetch of the version only links them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

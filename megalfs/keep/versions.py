@@ -8,8 +8,6 @@ files, by hard links if the file system has no reflinks. So these files must not
 Only recorded versions are ever removed.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -1,7 +1,5 @@
 """Keeps one request open at each source of names, which answers it when a followed name changes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Collection, Sequence

@@ -10,8 +10,6 @@ middle cannot complete it. The receiver proves the shared secret first. Each sid
     send-stop       the only call of the sender: it ends before the transfer does
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

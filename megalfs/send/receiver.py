@@ -3,8 +3,6 @@
 With all files received, `receive` tries for 20 s to tell the sender, and succeeds either way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import math
@@ -12,17 +10,22 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from megalfs.config import Settings
 from megalfs.engine.names.lookup import Names
 from megalfs.engine.net import reach
 from megalfs.engine.net.retries import Patience, Retries
 from megalfs.engine.net.tasks import Tasks, repeat
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.protocol.link import Link
+from megalfs.engine.protocol.tally import Snapshot
 from megalfs.engine.pull.command import PullSet
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.pull.request import PullSummary
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.swarm.calls import Asker
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
@@ -47,16 +50,8 @@ from megalfs.send.protocol import (
     sender_proof,
 )
 from megalfs.send.settings import isolated
+from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.sources import Sources
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.engine.protocol.tally import Snapshot
-    from megalfs.engine.pull.options import PullOptions
-    from megalfs.engine.pull.request import PullSummary
-    from megalfs.engine.store.blobs import Store
-    from megalfs.engine.swarm.calls import Asker
-    from megalfs.syntax.hostport import HostPort
 
 INTERVAL_S = 0.25
 RETRY_S = 1.0

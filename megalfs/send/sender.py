@@ -1,7 +1,5 @@
 """The sender: a node with a temporary root and key that serves one path to one receiver, and then ends."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import logging

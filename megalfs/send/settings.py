@@ -1,7 +1,5 @@
 """The settings of both ends of a transfer by code."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from megalfs.config import Settings

@@ -1,7 +1,5 @@
 """base58btc (draft-msporny-base58), as keys and repository ids are written. The library is imported at first use."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 

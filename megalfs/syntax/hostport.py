@@ -1,7 +1,5 @@
 """Where a peer listens: a host and a port, as in `node7:7427`, `10.0.0.7:7427` or `[fe80::1%eth0]:7427`."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """A node that is named together with its address."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from megalfs.syntax.hostport import HostPort

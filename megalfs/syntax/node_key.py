@@ -7,8 +7,6 @@ megalfs accepts both spellings everywhere, and writes `did:key:`. Its predecesso
 one-byte prefix 0xed. That form is accepted but never written.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from megalfs.errors import UsageError

@@ -4,8 +4,6 @@ Settings, flags, links, repositories and signed names can all list peers, tracke
 `Sources` value, and `|` merges two values.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 

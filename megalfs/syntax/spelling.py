@@ -1,7 +1,5 @@
 """Finds what a mistyped word may mean."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

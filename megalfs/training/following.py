@@ -1,8 +1,6 @@
 """`follow` yields the path of each new version of a name to a server."""
 # ruff: noqa: TID251 - an entry point: it reads the environment
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,8 +1,6 @@
 """The node that a training program runs in its own process, if none runs on its root."""
 # ruff: noqa: TID251 - an entry point: it reads the environment
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -1,8 +1,6 @@
 """`Publisher` publishes a trainer's weights after each step."""
 # ruff: noqa: TID251 - it compares the clock with the times of files
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

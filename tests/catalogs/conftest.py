@@ -1,7 +1,5 @@
 """A source of each scheme, and machines with its login."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

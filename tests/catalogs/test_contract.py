@@ -1,7 +1,5 @@
 """What every scheme promises: buckets, URLs with and without a hash, registries, Ollama, and the Hub's Xet V2."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Sources that list hostile paths, false sizes or archives, that change during a pull, or whose ETags mislead."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The command line as scripts see it: exit codes, one clear line, JSON shapes, roots. Real processes only."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """What people see: sizes and times as text, escapes, progress as a bar, a line or JSON."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

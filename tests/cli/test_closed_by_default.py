@@ -1,7 +1,5 @@
 """A file has the readers of its source, and only an explicit word makes it public."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

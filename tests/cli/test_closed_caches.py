@@ -1,7 +1,5 @@
 """Commands on a cache that their user may not write, or may not read in full."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

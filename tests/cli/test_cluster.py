@@ -1,7 +1,5 @@
 """`cluster init` and `join`, the owners of names, and file names within a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import tomllib

@@ -1,7 +1,5 @@
 """Settings: precedence, refusal of what is unknown, and the default file that shows every key."""
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import re

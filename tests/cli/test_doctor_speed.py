@@ -1,7 +1,5 @@
 """What `doctor --speed` concludes from a measurement. tests/real/engine/test_cards.py measures."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

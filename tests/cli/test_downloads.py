@@ -1,7 +1,5 @@
 """`ls`, `rm` and `verify` on downloads of Hub models and on kept models, also after updates."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """The exit code of `fleet` covers the whole cluster, and `fleet --forget` reaches the same trackers."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The help fits a terminal and its examples can be typed. Tab completes commands, flags and names."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Hints work when they are typed."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import re

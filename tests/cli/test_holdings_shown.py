@@ -1,7 +1,5 @@
 """`ls`, `status` and `rm` as people use them, and short oids wherever an oid is taken."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

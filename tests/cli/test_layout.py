@@ -1,7 +1,5 @@
 """A terminal gets tables, whole words and the time left. A pipe gets the lines that scripts read."""
 
-from __future__ import annotations
-
 import io
 import sys
 

@@ -1,7 +1,5 @@
 """`publish --live` serves snapshots, so the published path may change at once."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A server's log stays readable for people and programs, whatever a peer puts into a value."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """A message leads to the next step. tests/real/test_first_day.py types them in a cluster."""
 
-from __future__ import annotations
-
 import argparse
 
 import pytest

@@ -1,7 +1,5 @@
 """Each option of `pull` is obeyed for each kind of target, and what people paste is understood."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A persona has its own key and settings, and publishes only commits that do not identify its user."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A file published for some keys is readable only by them, over every protocol and from every copy."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

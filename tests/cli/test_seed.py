@@ -1,7 +1,5 @@
 """`seed` beside a running node, pipes, and the messages that guide a new user."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

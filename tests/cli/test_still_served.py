@@ -1,7 +1,5 @@
 """`seed` and `unpublish` name what else is served, and `gc` removes the input of a killed `publish -`."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

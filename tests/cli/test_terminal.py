@@ -1,7 +1,5 @@
 """What people see: each command on a terminal, with default settings, beside the same command in a script."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

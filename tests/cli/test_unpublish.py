@@ -1,7 +1,5 @@
 """`unpublish` stops serving files and deletes nothing. Its output says what is still served."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from helpers_store import random_bytes

@@ -1,7 +1,5 @@
 """`verify`, `info` and `ls` on changed files, and on Hub models in every layout."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The files of deploy/: each is read by its target program, if that program runs here."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

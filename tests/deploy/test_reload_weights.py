@@ -4,8 +4,6 @@ The stand-in has the routes of vLLM's development server (`vllm/entrypoints/serv
 `srt/entrypoints/http_server.py`. No GPU has run the hook.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

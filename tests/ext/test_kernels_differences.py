@@ -1,7 +1,5 @@
 """Differences that state their form: every kernel matches the reference, and each kind of change gets a short form."""
 
-from __future__ import annotations
-
 import numpy as np
 import oracle
 import pytest

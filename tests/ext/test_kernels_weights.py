@@ -1,7 +1,5 @@
 """Encoded weights: every kernel encodes and decodes as the reference does, and is safe on any input."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Machines tell a tracker what they keep; a page and a command show all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

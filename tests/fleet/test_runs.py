@@ -1,7 +1,5 @@
 """The checkpoints of the page."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

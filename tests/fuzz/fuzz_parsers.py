@@ -5,8 +5,6 @@ Invariant: for any input, a parser either returns or raises a MegalfsError, neve
     python tests/fuzz/fuzz_parsers.py [--seconds 60] [--seed N]
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import itertools

@@ -6,8 +6,6 @@ the buffer with the same bytes, or all refuse. The reference takes part in short
     PYTHONPATH=tests python tests/fuzz/fuzz_weights.py [--seconds 60] [--seed N]
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import secrets

@@ -1,7 +1,5 @@
 """The fuzzer starts from valid inputs. Mutations of an invalid one would stop at a parser's first check."""
 
-from __future__ import annotations
-
 from fuzz.fuzz_parsers import headers, read_header, targets
 
 from megalfs.engine.formats.layout import Layout

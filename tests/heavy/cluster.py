@@ -1,7 +1,5 @@
 """A real Kubernetes of two nodes with the image of deploy/Containerfile. It has no way out of its namespaces."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A small server: it generates with the newest version of `policy`, and prints the SHA-256 of each one."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

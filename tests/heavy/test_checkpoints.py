@@ -1,7 +1,5 @@
 """Checkpoints of FSDP2 on gloo ranks. Each machine has its own namespace and root, and some are destroyed."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

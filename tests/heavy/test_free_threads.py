@@ -1,7 +1,5 @@
 """Runs the tests of the engine on free-threaded Python, with a compiled scheduler."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

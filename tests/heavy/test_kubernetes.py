@@ -1,7 +1,5 @@
 """The Helm chart on a real Kubernetes. The tests tell one story, and run in their order."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Trainer pushes to the cluster, and transformers loads the result on another machine."""
 
-from __future__ import annotations
-
 from hf_clients import hf_client
 from private_hub import private_hub
 

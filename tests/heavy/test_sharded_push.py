@@ -1,7 +1,5 @@
 """`Publisher.push` of DTensors. Ranks 0 and 1 share a machine, and the others have one each. A node keeps the name."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

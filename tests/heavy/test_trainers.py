@@ -1,7 +1,5 @@
 """Trainer, accelerate and Lightning train on two machines with separate roots, and resume after one is destroyed."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shlex

@@ -1,7 +1,5 @@
 """A real trainer and transformers servers. TORCH_ENV may name an environment of this Python that has both libraries."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The Hub client: a repository's commits and files, and which hosts get the token."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing, nullcontext

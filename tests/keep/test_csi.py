@@ -1,7 +1,5 @@
 """`megalfs csi` beside a real node. The client encodes its requests by the numbers in csi.proto of CSI 1.11."""
 
-from __future__ import annotations
-
 import json
 
 import grpc

@@ -1,7 +1,5 @@
 """Eight machines of a cluster, a tracker and a publisher: what an operator sees. Some run the previous release."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """A machine follows a name that changes often: it arrives, hears of each change at once, and keeps few versions."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import wraps

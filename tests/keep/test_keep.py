@@ -1,7 +1,5 @@
 """A machine keeps its subscriptions: it follows names, switches whole versions, and drops old ones."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Kept names come and go, whatever other names, links and restarts do meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

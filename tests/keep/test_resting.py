@@ -1,7 +1,5 @@
 """A member asks nothing about its names while nothing changes, and still misses no change."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from functools import wraps

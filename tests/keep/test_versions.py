@@ -1,7 +1,5 @@
 """Names over time: earlier versions, rollback and withdrawal."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

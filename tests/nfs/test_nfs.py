@@ -1,7 +1,5 @@
 """Two hosts with one home directory on NFS, which holds the root and the Hub's cache. `make test-nfs` runs these."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -25,8 +25,6 @@ v = ((min(z, 2) + 2**m - 1) << k) + r. It is a Rice code whose tail grows like a
 This module also defines how the encoder chooses a form; a decoder accepts any choice.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Buffer, Iterable, Sequence
 from typing import Final

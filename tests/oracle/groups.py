@@ -4,8 +4,6 @@ The arrays have a row per word and a column per leaf, so one operation handles a
 parents of each level are computed in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Buffer
 from itertools import pairwise
 

@@ -5,8 +5,6 @@ v2020 (Xia et al., TPDS 2020; fastcdc-rs). SHA-256 states follow FIPS 180-4. Dig
 blake3.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import math

@@ -33,8 +33,6 @@ form: sparse for a training step, bit lengths for a fine-tune, bytes or nibbles 
 defines these.
 """
 
-from __future__ import annotations
-
 from collections.abc import Buffer, Callable, Iterable, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@
 3. Members wait for the one that reads a bucket, and do not read it themselves.
 """
 
-from __future__ import annotations
-
 from megalfs.catalogs import staging
 from megalfs.engine.net.peer import relayed
 from megalfs.engine.pull.core import plan

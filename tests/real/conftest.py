@@ -1,7 +1,5 @@
 """Third-party servers and programs, each started from what `parts.py` fetches."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

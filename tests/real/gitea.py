@@ -1,7 +1,5 @@
 """A real forge for tests: Gitea on loopback, with its own database and an administrator."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """A small Internet on a LAN without a way out: a DHT of 20 libtorrent nodes, a git server with https, and users."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """A LAN without a way out that lasts for a whole module, since its servers take seconds to start."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 from collections.abc import Callable, Iterator

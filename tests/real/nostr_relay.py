@@ -1,7 +1,5 @@
 """Two third-party Nostr relays for tests, and a client that writes to them with a third-party library."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

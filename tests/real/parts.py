@@ -4,8 +4,6 @@ A package is requested by name, up to three times. If it is unavailable, the tes
 reason. With CI=true they are skipped only if the registry does not answer, and fail otherwise.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re
@@ -121,7 +119,7 @@ ARIA2 = debian("aria2", "aria2c")
 GGUF = pip("python", "gguf")
 HUB_JS = npm("hfjs", "@huggingface/hub@2")
 TRANSFORMERS = pip("hf", "transformers>=5.27", "torch>=2.16")
-TRAINERS = pip("hf", *TRANSFORMERS.packages, "accelerate", "lightning")
+TRAINERS = pip("hf", *TRANSFORMERS.packages, "accelerate", "lightning", "peft")
 OLDER_TORCH = conda("python", "python=3.14", "pytorch=2.10=cpu*", "numpy", "pip")
 
 

@@ -1,7 +1,5 @@
 """A real Slurm for tests: one machine of a LAN runs its controller and its jobs."""
 
-from __future__ import annotations
-
 from machines import Machine
 from processes import wait_until
 from real.parts import MUNGE, SLURM, SLURMD, need

@@ -3,8 +3,6 @@
 The stand-in follows Mastodon's API documentation: the methods of statuses and accounts, and the rate limits.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import ssl

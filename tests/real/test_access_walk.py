@@ -4,8 +4,6 @@ A walk begins on a root of a release. In every other walk the machine is a membe
 random step on. A member ends its walk with a new secret, and then leaves or moves to another cluster.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Real file systems that lack symlinks, hard links, modes, fine times or stable inode numbers."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

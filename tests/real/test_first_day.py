@@ -1,7 +1,5 @@
 """A new user's first day in a cluster: each message leads to the next step."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Installs megalfs in the ways that README.md names, and uses each installation outside of the checkout."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

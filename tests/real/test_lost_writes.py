@@ -1,7 +1,5 @@
 """A disk that accepts writes and then loses them, as a full thin volume does."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

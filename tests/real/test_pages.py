@@ -1,7 +1,5 @@
 """Types the pages that need a DHT, a git server or a SOCKS server."""
 
-from __future__ import annotations
-
 import test_transcripts
 from machines import Lan, lan
 from processes import REPOSITORY

@@ -1,7 +1,5 @@
 """A root anywhere: on file systems without locks, links or sync, of a user without a home, damaged, not writable."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

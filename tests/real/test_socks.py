@@ -1,7 +1,5 @@
 """The setting `socks` and personas, with microsocks and Tor. Every packet that leaves the user's machine is counted."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import socket

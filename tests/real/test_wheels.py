@@ -1,7 +1,5 @@
 """A released wheel installs without a compiler. This asks the package index that pip is set to use."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A Tor network on the loopback of one machine: an authority, five relays, and a client with an onion service."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from machines import Machine

@@ -1,7 +1,5 @@
 """`send` and `receive` in one process: which keys get the file, and when a code ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

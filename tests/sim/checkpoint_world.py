@@ -3,8 +3,6 @@
 The world also keeps the truth that no machine has: each version's parent, and every word that a person has said.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -4,8 +4,6 @@ A lane carries one run after the other. The nodes choose their lanes by the real
 `engine/swarm/widening.py`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

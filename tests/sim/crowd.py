@@ -1,7 +1,5 @@
 """A cluster of any size in one process. Its tracker lists all members. Each becomes a real node at its first call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack

@@ -4,8 +4,6 @@ A connection starts with ten segments a round trip, and doubles that up to its s
 other. A lost segment holds back the rest of its connection for a round trip, and does not lower the rate.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Modelled on TigerBeetle's VOPR. During the faults only safety is checked (the in
 liveness is checked too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

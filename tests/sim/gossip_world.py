@@ -1,7 +1,5 @@
 """Many nodes that gossip over slow links, on a virtual clock: the core of a real node, unchanged."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """Nodes pull a blob that no node has yet. One of them reads the origin for all."""
 
-from __future__ import annotations
-
 from random import Random
 
 from sim.network import Host, Trunk

@@ -1,7 +1,5 @@
 """Swarms of thousands of nodes, with join times, a tracker and faults."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from random import Random

@@ -4,8 +4,6 @@ Work for threads runs in the loop, at once. If no task or timer is due any more,
 sleeping for ever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine

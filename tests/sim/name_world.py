@@ -4,8 +4,6 @@ Each caller gathers other evidence: a pull and `versions` ask the members, a kee
 stored, and the inventory has every member's offers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

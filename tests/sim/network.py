@@ -7,8 +7,6 @@ Rates are therefore never exceeded and uplinks never idle while a flow could sen
 its errors.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Sequence

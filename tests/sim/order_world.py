@@ -1,7 +1,5 @@
 """Members that swap orders across partitions, with the books and rules of a real node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -1,7 +1,5 @@
 """Swarms of several kinds in simulated time, and what is measured in them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random

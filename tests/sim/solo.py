@@ -1,7 +1,5 @@
 """One swarm in isolation. Tests draw each peer's pieces as a string, and read the effects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """What the scheduler costs, apart from its simulation: CPU time of the calls into the core, by event."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable

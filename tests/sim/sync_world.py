@@ -3,8 +3,6 @@
 The rest is simulated: commits, disks, and peers that answer after a delay or not at all.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

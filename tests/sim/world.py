@@ -4,8 +4,6 @@ The run fails unless these invariants hold after every step. A node serves only 
 that it holds or that is in transit, except as a hedge. No queue exceeds its limit.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ After every event, the name's version, its parent and every pinned version must 
 are network namespaces with a small tmpfs as their home, so this needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import shutil

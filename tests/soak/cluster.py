@@ -7,8 +7,6 @@ the newest version or report why it does not. Then all faults are repaired, and 
 Machines are network namespaces with a small tmpfs as their home, so this needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import shutil

@@ -3,8 +3,6 @@
 python tests/soak/directories.py [--rounds 20] [--steps 60] [--seed N]
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import sys

@@ -5,8 +5,6 @@
 Checks the promises of docs/cluster.md.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -3,8 +3,6 @@
 python tests/soak/lfs.py [--rounds 20] [--steps 60] [--seed N]
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

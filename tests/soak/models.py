@@ -5,8 +5,6 @@
 Each step checks the promises of docs/models/hub.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

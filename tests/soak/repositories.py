@@ -5,8 +5,6 @@
 Checks the promises of docs/git/repositories.md, docs/git/patches.md and docs/git/private.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import sys

@@ -9,8 +9,6 @@ The printed seed determines the files, the order and the kill times. A process's
 machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

@@ -1,7 +1,5 @@
 """A round of each scene; `make soak` runs hundreds."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

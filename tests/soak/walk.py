@@ -1,7 +1,5 @@
 """Random walks: users take ordinary steps in a seeded order, and each step checks a promise of the manual."""
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import shutil

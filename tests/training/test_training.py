@@ -1,7 +1,5 @@
 """`megalfs.Publisher` and `megalfs.follow`, with numpy. tests/heavy has torch."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Amazon's S3, and servers that speak its protocol. boto3 lists the objects and signs their URLs."""
 
-from __future__ import annotations
-
 from email.utils import parsedate_to_datetime
 from functools import cached_property, partial
 from typing import TYPE_CHECKING

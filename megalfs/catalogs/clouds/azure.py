@@ -5,8 +5,6 @@ The account and the login are those of `az storage`: a connection string, a key 
 any, only public containers can be read.
 """
 
-from __future__ import annotations
-
 import configparser
 import re
 import threading

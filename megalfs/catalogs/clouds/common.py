@@ -1,7 +1,5 @@
 """What the libraries of Google and Microsoft both need. They are built on `requests`."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ The login is the first of these: a token in `CLOUDSDK_AUTH_ACCESS_TOKEN`, a file
 the account of `gcloud`, the service account of the machine or pod. Without any, only public buckets can be read.
 """
 
-from __future__ import annotations
-
 import shutil
 import threading
 from contextlib import contextmanager

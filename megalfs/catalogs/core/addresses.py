@@ -7,8 +7,6 @@ oci://host/team/llama:v2            oci/host/team/llama@v2
 ollama://qwen3:8b                   ollama/qwen3@8b
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Self

@@ -8,8 +8,6 @@ A file whose oid is known has a lease too, with that oid as its id. Members that
 each read the source until they meet. The arbiter stores no such report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Protocol
 

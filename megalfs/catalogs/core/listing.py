@@ -1,7 +1,5 @@
 """What a catalog lists. A file has an oid, or else a foreign id: a hash of what its source says about its version."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -3,8 +3,6 @@
 The `urls` of a layer are ignored, since a registry does not check them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ The parameters are those that botocore, google-cloud-storage and azure-storage-b
 guide. A kind counts only with its marks, since `se` or `Expires` may mean anything on another server.
 """
 
-from __future__ import annotations
-
 _V4 = ("algorithm", "credential", "date", "expires", "signedheaders", "signature")
 _TOKENS = ("x-amz-security-token", "x-amz-s3session-token", "x-amz-content-sha256", "x-amz-region-set")
 _AZURE = (

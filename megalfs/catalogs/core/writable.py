@@ -1,7 +1,5 @@
 """Decides about the entries of a listing that cannot be written. Only one with weights refuses the whole listing."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Deals the files of a directory to the ranks that see them, and joins what the ranks have hashed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Which saves stay. A version goes only when a rule here, or a person's word, says so."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Annotated
 

@@ -4,8 +4,6 @@ A *branch* is what one job saves between two of its restores. The versions of a 
 describes all its ancestors by the last one of each branch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Which machines get the copies of a save's files, and how many copies a version has."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

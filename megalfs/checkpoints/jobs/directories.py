@@ -1,7 +1,5 @@
 """`megalfs.Checkpoints`: versions of a directory of which each machine of a job holds a part."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import sys

@@ -1,8 +1,6 @@
 """The callback for the `Trainer` of transformers."""
 # ruff: noqa: ARG002 - the trainer sets the signatures
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

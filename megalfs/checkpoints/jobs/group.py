@@ -1,7 +1,5 @@
 """The ranks that save or restore together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """What a job needs on its machine: the root, and a node that runs on it."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

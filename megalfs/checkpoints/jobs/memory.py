@@ -1,7 +1,5 @@
 """What this process has restored of each name. That decides whether it may save over the name."""
 
-from __future__ import annotations
-
 import secrets
 import time
 

@@ -1,7 +1,5 @@
 """Copies the files that a trainer has written, and saves those copies. A hard link would change with its file."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The progress of a restore, if stderr is a terminal. It is a bar of tqdm, which leaves a trainer's own bars intact."""
 
-from __future__ import annotations
-
 import sys
 import threading
 

@@ -1,7 +1,5 @@
 """One restore, as the ranks of a job take it: the coordinator chooses a version, and each rank reads what it needs."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence

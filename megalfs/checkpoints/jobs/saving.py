@@ -1,7 +1,5 @@
 """One save, as the ranks of a job take it: `Saving.begin`, then each rank adds its files, then one of them commits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Writes a version as the directory, or the file, that was saved. One rank does that for all that share a disk."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

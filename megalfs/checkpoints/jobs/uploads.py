@@ -3,8 +3,6 @@
 A milestone is pinned until its upload has ended. So the next job takes up what a killed one has left.
 """
 
-from __future__ import annotations
-
 import logging
 from concurrent.futures import Future, wait
 from contextlib import suppress

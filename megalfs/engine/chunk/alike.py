@@ -5,8 +5,6 @@ their names, and mostly their order. These give a few guesses, and a sample of t
 guess resembles the sample, the other tensors of that length are tried.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Proofs of chunks that are fetched in parts. A proof comes from a peer or from the chunk's bytes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import megalfs_ext

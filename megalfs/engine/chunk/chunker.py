@@ -5,8 +5,6 @@ by region. A chunk is *decided* once no later byte can move its end: either its 
 window has room for a chunk of maximum size from its start. The caller keeps the undecided bytes and passes them again.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ The caller fetches the last differing segment by byte range and checks which man
 only the chunk boundaries differ. Chunks that both manifests list are kept, whichever manifest is dropped.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from msgspec import Struct
 

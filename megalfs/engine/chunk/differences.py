@@ -1,7 +1,5 @@
 """Compares two versions by their lists of files and their manifests. It needs no byte of a file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Literal

@@ -8,8 +8,6 @@ when it first sends the piece. While no peer waits, the node *defers* the digest
 Only the SHA-256 of the whole blob proves the pieces. If it fails, the claims identify the node that read wrong bytes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from functools import cached_property

@@ -8,8 +8,6 @@ State k, for every 0 < k * 2**20 < size, is the SHA-256 chaining state after k *
 A manifest without states can only be proven serially.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The manifest of a blob of one chunk. It follows from the blob's bytes in microseconds, so it is never stored."""
 
-from __future__ import annotations
-
 from functools import cache
 from hashlib import sha256
 

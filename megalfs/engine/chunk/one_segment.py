@@ -1,21 +1,15 @@
 """The manifests of proven blobs of up to one segment. They have no SHA-256 states, so only their chunks are hashed."""
 
-from __future__ import annotations
-
 from array import array
+from collections.abc import Mapping
 from itertools import islice, pairwise
-from typing import TYPE_CHECKING
 
 import megalfs_ext
 from megalfs.engine.chunk.chunker import chunk_buffer
 from megalfs.engine.chunk.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
+from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.manifest_fields import SEGMENT_BYTES, EncodedManifest
 from megalfs.engine.formats.profile import DEFAULT_PROFILE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from megalfs.engine.formats.ids import Oid
 
 
 def one_segment_manifests(contents: Mapping[Oid, bytes]) -> dict[Oid, EncodedManifest]:

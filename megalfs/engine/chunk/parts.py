@@ -9,8 +9,6 @@ part can be verified alone with the chunk's *proof*: the chaining values of all 
 The chunks of a large blob are not split, since they are small relative to the blob.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 

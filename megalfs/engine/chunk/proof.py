@@ -12,8 +12,6 @@ This module does no hashing. The driver calls `take`, checks the segments agains
 (`megalfs_ext.verify_file_links`), and calls `settle`. `SerialProof` proves a manifest without states in file order.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator, Sequence
 

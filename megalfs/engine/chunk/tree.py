@@ -8,8 +8,6 @@ The text is UTF-8, with one newline-terminated line per file, sorted by the byte
 so no line has a control character. One set of files has exactly one encoding.
 """
 
-from __future__ import annotations
-
 import re
 
 from msgspec import Struct

@@ -1,22 +1,18 @@
 """Runs a command's questions to its cluster on a node that does not listen. No other node need run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
+from megalfs.config import Settings
+from megalfs.engine.names.service import NameService
 from megalfs.engine.net.event_loop import run_loop
 from megalfs.engine.net.threads import start_daemon, wait_for_loop
 from megalfs.engine.node.local_node import node_endpoints
 from megalfs.engine.node.node import PeerNode
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.engine.names.service import NameService
-    from megalfs.engine.store.blobs import Store
-    from megalfs.syntax.hostport import HostPort
+from megalfs.engine.store.blobs import Store
+from megalfs.syntax.hostport import HostPort
 
 
 def run_errand[T](store: Store, settings: Settings, work: Callable[[PeerNode], Awaitable[T]]) -> T:

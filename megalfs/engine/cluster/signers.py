@@ -1,7 +1,5 @@
 """Chooses how a command signs names. Outside a cluster that needs no network, and no import of it."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

@@ -1,18 +1,14 @@
 """Opens a log for appending, while another process of this host may compact it."""
 
-from __future__ import annotations
-
 import fcntl
 import os
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, BinaryIO
+from pathlib import Path
+from typing import BinaryIO
 
 from megalfs.engine.disk.byte_locks import unlock
 from megalfs.engine.disk.modes import leave_to_owner
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 @contextmanager

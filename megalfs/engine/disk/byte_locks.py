@@ -4,8 +4,6 @@ They need no write access, so they also work on a directory. The kernel removes 
 Each call on a range may raise OSError.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

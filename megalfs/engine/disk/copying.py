@@ -1,7 +1,5 @@
 """Makes a new file with the bytes of another: by a reflink, or by a copy inside the kernel."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,22 +4,16 @@ On a file system without locks, SQLite mistakes the error for another process's 
 used there instead. A killed process's lock file is removed once no transaction can still need it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sqlite3
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING
-
-from megalfs.engine.disk.os_errors import NO_SYNC
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
 from urllib.parse import quote
 
 from megalfs import on_disk
+from megalfs.engine.disk.os_errors import NO_SYNC
 
 LOCK_AGE_S_MAX = 60.0  # transactions take milliseconds
 _probing = threading.Lock()

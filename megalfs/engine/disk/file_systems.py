@@ -6,8 +6,6 @@ keeps the size is then missed within two seconds of the file's pull. rclone 1.60
 until it has uploaded the file, which then counts as changed; 1.73 does not.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

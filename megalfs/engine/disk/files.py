@@ -4,22 +4,17 @@ Such a file is written under a temporary name and renamed, so it is never half w
 locks: Lustre, GPFS and some NFS setups grant them to every process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs import on_disk
 from megalfs.engine.disk.modes import leave_to_owner
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.renames import rename_new
 from megalfs.engine.disk.syncs import fsync_dir, sync
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 def nonce() -> str:

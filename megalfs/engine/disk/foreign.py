@@ -7,8 +7,6 @@ Publishing, pulls and `rm` must spare these files, whatever code is loaded. So t
     .huggingface/download/<path>.metadata             the same, from huggingface_hub 0.23
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping

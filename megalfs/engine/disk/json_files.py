@@ -1,7 +1,5 @@
 """Reads and writes the small JSON files of a root."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

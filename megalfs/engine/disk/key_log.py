@@ -6,8 +6,6 @@ The last entry of a key counts, and an empty word removes the key. Only the proc
 an entry that a crash has cut short. Several maps can share a file, if the keys of each begin with their own prefix.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterable, Mapping

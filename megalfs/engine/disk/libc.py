@@ -3,8 +3,6 @@
 conda builds Python with old system headers, so its `os` also lacks some that other builds have.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from functools import cache

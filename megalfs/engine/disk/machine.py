@@ -1,7 +1,5 @@
 """Identifies this machine and its processes. git-lfs's agent imports this file, so it needs only `os`."""
 
-from __future__ import annotations
-
 import os
 
 _MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")

@@ -1,7 +1,5 @@
 """Applies `engine/formats/whole.py` to files on this disk."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

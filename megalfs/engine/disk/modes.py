@@ -1,7 +1,5 @@
 """The owners and modes of the files that megalfs makes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -6,26 +6,21 @@ mount first. Work that needs a particular path waits for it, as other programs d
 Each outage gets a new thread pool for requests, and mounts that can hang never get `sendfile`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.file_systems import NETWORK_MAGIC, refresh_attributes
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.paths import real_path
 from megalfs.errors import TemporaryError
 from megalfs.on_disk import ABSENT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 log = logging.getLogger(__name__)
 

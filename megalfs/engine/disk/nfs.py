@@ -6,8 +6,6 @@
 - A write beyond a quota succeeds. Its bytes turn into zeros later, when the server refuses them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Finds out whether a program of this host has a file open or mapped."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Says what an `OSError` means, and converts it into one of our errors, once, at the boundary."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,16 +1,11 @@
 """Counts this process's own opens of some files. inotify reports every open, and does not say whose it is."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter, deque
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 AGE_S_MAX = 5.0  # an open that failed has no event
 

@@ -4,8 +4,6 @@ A pid is not enough: pids are reused, a home directory may be mounted on 64 mach
 may both have a pid 7. So an owner consists of machine, boot, pid namespace, pid and start time.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Self

@@ -4,8 +4,6 @@ Where the GPU shares the machine's memory, a full page cache can make its alloca
 are on the disk and that no program has mapped. So this loses nothing, and never slows a loaded model down.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter

@@ -19,8 +19,6 @@ The file's mtime is the heartbeat. It is compared with the mtime of a new file i
 from the file server's clock, and no host's clock matters.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Resolves paths and asks what is there. `pathlib` is slower, or hides that a disk fails."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

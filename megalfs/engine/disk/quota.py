@@ -3,8 +3,6 @@
 The program `quota` reads it, on local disks and on NFS. Without that program, a disk counts as having no quota.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Small JSON files that cannot be rebuilt. Only their owner can read them, and a write survives a power cut."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

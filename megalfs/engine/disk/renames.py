@@ -3,23 +3,18 @@
 Without `RENAME_NOREPLACE` and hard links, a file that another program makes just before the rename is overwritten.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
 import os
 import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.byte_locks import unlock
 from megalfs.engine.disk.file_systems import is_on_fuse, refresh_attributes
 from megalfs.engine.disk.libc import AT_FDCWD, call_libc
 from megalfs.engine.disk.os_errors import UNSUPPORTED
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _RENAME_NOREPLACE = 1
 _RENAME_EXCHANGE = 2

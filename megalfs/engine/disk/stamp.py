@@ -5,13 +5,12 @@ write in the same tick as the stamp would leave no trace. `settle` waits until t
 racily clean.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Self
+from pathlib import Path
+from typing import Self
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,9 +18,6 @@ from msgspec.structs import replace
 from megalfs.engine.disk.own_opens import note_open
 from megalfs.engine.disk.paths import kind_of
 from megalfs.errors import StoreError
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 # The coarsest tick of a Linux kernel (CONFIG_HZ=100) is 10 ms; since 6.13 inodes have finer clocks.
 SETTLE_NS = 12_000_000

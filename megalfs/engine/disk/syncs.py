@@ -1,18 +1,13 @@
 """Waits until files are on the disk: singly, many at once, or before the next commit of the index."""
 
-from __future__ import annotations
-
 import contextlib
 import os
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.libc import call_libc
 from megalfs.engine.disk.os_errors import NO_SYNC
 from megalfs.engine.disk.page_cache import page_cache
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable, Sequence
 
 SYNCED_SINGLY_MAX = 64  # syncing the whole file system also waits for other programs' files
 _unsynced: set[Path] = set()

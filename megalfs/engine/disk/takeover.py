@@ -6,15 +6,14 @@ rename the sidecar again. Two checks close this race. After the rename, a proces
 back if the owner is alive. After writing itself as owner, a process checks that it still has the sidecar.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,14 +21,9 @@ from msgspec.structs import replace
 from megalfs import on_disk
 from megalfs.engine.disk.files import nonce
 from megalfs.engine.disk.nfs import is_deleted
+from megalfs.engine.disk.owner import Owner
 from megalfs.engine.disk.partial_state import PartialState, overwrite, read_state
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
-    from megalfs.engine.disk.owner import Owner
-    from megalfs.engine.formats.ids import Oid
+from megalfs.engine.formats.ids import Oid
 
 PART_SUFFIX = ".megalfs-part"
 STATE_SUFFIX = ".megalfs-state"

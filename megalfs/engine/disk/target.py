@@ -4,12 +4,11 @@ A path may lead elsewhere right after it was checked. So a tree's directory stay
 file's directory stays open from the check to the rename. Swapping a directory for a symlink then redirects nothing.
 """
 
-from __future__ import annotations
-
 import os
 import stat
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from megalfs import on_disk
 from megalfs.engine.disk.os_errors import map_os_errors
@@ -18,11 +17,6 @@ from megalfs.engine.disk.renames import rename_new
 from megalfs.engine.disk.stamp import ChangedError, stamp_of
 from megalfs.engine.protocol.pathrules import escape_for_terminal, is_set_aside, path_fault
 from megalfs.errors import MegalfsError, PolicyError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
 
 TRIES_MAX = 8  # simultaneous pulls may each replace or link a target while it is examined
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC

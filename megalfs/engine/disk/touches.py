@@ -1,7 +1,5 @@
 """Reports the files of a directory that processes of this host touch, with inotify."""
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

@@ -7,8 +7,6 @@ A process cannot end while one of its threads waits for the disk. So the thread 
 only when it has caught up. That sync also empties the caches below the kernel, such as that of a virtual disk.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading

@@ -1,7 +1,5 @@
 """Detects a file that a program is still writing, even if hashing it would fit between two writes."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,17 +4,12 @@ The mark is an extended attribute with the file's inode number and mtime. So it 
 Where the file system has no such attributes, only the root that has pulled a file knows that.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from megalfs.engine.disk.file_systems import is_on_fuse
 from megalfs.engine.disk.stamp import Stamp
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _NAME = "user.megalfs"  # name and value fit into an inode of ext4 or XFS
 _is_fuse: dict[int, bool] = {}  # by device; a mounted bucket copies a whole object to change an attribute

@@ -8,8 +8,6 @@ no name, type or shape, because those are in pickles, which are never read.
 - ONNX is a protobuf: ModelProto.graph has GraphProto.initializer, which has TensorProto.raw_data (onnx.proto).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -7,8 +7,6 @@ the input and parses no element. One content has one encoding: padding is zero, 
 canonical. Writing takes raw bytes and needs no numpy: a publisher has none.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Columns of 32-byte digests, and finding one of them without a Python object per digest."""
 
-from __future__ import annotations
-
 import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray

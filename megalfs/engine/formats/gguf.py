@@ -11,8 +11,6 @@ From ggml/include/ggml.h (enum ggml_type) and ggml/src/ggml-common.h (block stru
 profile version.
 """
 
-from __future__ import annotations
-
 import struct
 
 from msgspec import Struct

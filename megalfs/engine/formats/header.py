@@ -1,7 +1,5 @@
 """Detects a file's format from its first bytes."""
 
-from __future__ import annotations
-
 from megalfs.engine.formats import gguf, safetensors
 from megalfs.engine.formats.layout import NeedMore, Plain, Reading, Refused
 

@@ -5,8 +5,6 @@ A digest has 32 bytes, and its type gives the meaning: `Oid` (SHA-256 of a blob,
 several formats share.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, Self
 

@@ -5,8 +5,6 @@ file, never on the prefix length, because all publishers must make the same chun
 manifest records them, so they are part of the profile.
 """
 
-from __future__ import annotations
-
 import re
 from array import array
 

@@ -4,8 +4,6 @@ This module checks structure, not hashes. It imports numpy only to turn rows int
 share `encode_manifest` and `manifest_fault`, and the publisher must not pay for importing numpy.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import struct

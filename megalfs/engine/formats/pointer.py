@@ -4,8 +4,6 @@ The format is https://github.com/git-lfs/git-lfs/blob/main/docs/spec.md. `Pointe
 `git lfs pointer --check`, which also allows CR LF, empty lines, and white space around the text.
 """
 
-from __future__ import annotations
-
 import re
 
 from msgspec import Struct

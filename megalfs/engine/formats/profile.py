@@ -6,8 +6,6 @@ normalisation 1, the header parsers of this package, and their caps. Change any 
 change.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Self

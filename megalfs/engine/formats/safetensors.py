@@ -4,8 +4,6 @@ Specification: https://github.com/huggingface/safetensors, "Format". Stricter th
 duplicate names are refused, because readers differ on which one counts.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 

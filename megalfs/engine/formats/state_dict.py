@@ -3,8 +3,6 @@
 The order depends only on types and names. So each tensor has the same file and offset in every step, and is aligned.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -4,8 +4,6 @@ Parsers differ on duplicate keys, floats, NaN, huge integers and deep nesting. S
 of these. Depth is measured before parsing, because an interpreter's recursion limit is not part of a format.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import accumulate

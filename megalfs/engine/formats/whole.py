@@ -4,8 +4,6 @@ A *series* is the weight files that are named `-N-of-M`. An *index* is a file su
 whose `weight_map` names the files that a loader opens.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

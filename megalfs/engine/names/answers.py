@@ -1,7 +1,5 @@
 """Answers questions about names and short ids, from other nodes and over HTTP."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Set
 from pathlib import Path

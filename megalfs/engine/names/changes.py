@@ -4,8 +4,6 @@ The request has one digest of the names' states (`name_states.py`), and is answe
 is only a hint to look a name up. A node of 0.3.0 sends no digest. It gets the names of recent changes, and also polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -3,8 +3,6 @@
 So a version keeps its history when its publisher is gone, and an operator needs no node to roll a name back.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
 

@@ -3,8 +3,6 @@
 `core/ruling.py` decides which keys count. For a name without an owner, those of a peer that the user named do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

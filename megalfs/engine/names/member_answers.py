@@ -6,8 +6,6 @@ restarts, so each member that knows the owner announces an id that vouches for i
 travel like private blobs: only a tracker of the cluster gets them, and it shows them only to members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Set

@@ -4,8 +4,6 @@ That is this machine's key for its own names and for new ones, the shared key fo
 for any other. The cluster is asked once for each name. While no member answers, the owners in this root decide.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

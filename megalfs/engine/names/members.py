@@ -1,7 +1,5 @@
 """Asks the other members of a cluster. A node that has not proven its membership is not asked."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress

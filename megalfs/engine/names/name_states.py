@@ -3,8 +3,6 @@
 A state depends only on the records. So it is the same after a restart, and a lost message hides no change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ Dropping a name drops its channels too, and a kept channel stands for its ordere
 a member has taken its order. Each machine obeys `gc --on` once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

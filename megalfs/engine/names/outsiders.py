@@ -4,8 +4,6 @@ A removed machine chooses the dates in its records. So the time at which this ro
 tell it the valid records again.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.engine.net.peer.cluster import fingerprint

@@ -1,7 +1,5 @@
 """Gathers from a root what `core/ruling.py` needs, and stores the owners that it finds."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence

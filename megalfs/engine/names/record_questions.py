@@ -4,8 +4,6 @@ Without batching, a machine that keeps 2,000 names or a tracker of 1,000 machine
 are not sent again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from hashlib import sha256

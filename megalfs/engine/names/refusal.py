@@ -1,7 +1,5 @@
 """The refusal of a name that only unaccepted keys have signed. It prints the line that accepts one."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Signs a publisher's names again before they expire. In a cluster no name expires, so only other nodes do this."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING

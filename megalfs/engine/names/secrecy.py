@@ -1,7 +1,5 @@
 """States what the answers about names need to know of access."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Protocol

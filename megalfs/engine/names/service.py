@@ -1,7 +1,5 @@
 """The parts that one node has for names. Lookups, signers and questions to members work through them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.engine.names.answers import NameAnswers

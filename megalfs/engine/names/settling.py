@@ -1,26 +1,21 @@
 """Tells whether a tracker has run long enough to know every name. Until then, a missing name may still exist."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from megalfs import on_disk
 from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
 from megalfs.engine.protocol.tracker import INTERVAL_S
+from megalfs.engine.store.root import Root
 from megalfs.engine.swarm.announcer import RETRY_S, STORE_POLL_S
 from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import Asker, OwnNodeError
+from megalfs.engine.swarm.peers import Peers
 from megalfs.errors import NotFoundError
-
-if TYPE_CHECKING:
-    from megalfs.engine.store.root import Root
-    from megalfs.engine.swarm.peers import Peers
-    from megalfs.syntax.hostport import HostPort
+from megalfs.syntax.hostport import HostPort
 
 FIRST_START_S = RETRY_S + STORE_POLL_S  # a node that has found no tracker tries again by then
 RESTART_S = INTERVAL_S + RETRY_S  # after a crash, a node notices the loss only at its next announcement

@@ -1,7 +1,5 @@
 """Finds the other members on the LAN while no tracker answers. They are then asked instead."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.engine.swarm.asking import ask_all

@@ -1,7 +1,5 @@
 """Asks a member which version of a checkpoint a step or some digits mean. Only its holders know its ancestors."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

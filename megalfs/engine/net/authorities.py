@@ -4,8 +4,6 @@ A company names its own authority in the variable of one tool or another. All of
 authorities: a variable that was set for git's server must not make the Hub untrusted.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -6,8 +6,6 @@ needs, and delay the exit. A forked process gives up the sockets of these loops,
 and their connections open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import selectors

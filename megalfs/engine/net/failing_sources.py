@@ -20,17 +20,12 @@ How long a silent source is awaited:
 - The first tracker of `fleet` without a node: 10 s for each request.
 """
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Hashable
 
 from msgspec import Struct
 
-if TYPE_CHECKING:
-    from collections.abc import Hashable
-
-    from megalfs.errors import MegalfsError
+from megalfs.errors import MegalfsError
 
 
 class Failures(Struct, frozen=True):

@@ -1,7 +1,5 @@
 """Keeps the interpreter's lock off on free-threaded Python. One extension that asks for it turns it on for good."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.machinery import FileFinder, SourceFileLoader

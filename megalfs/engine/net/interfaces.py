@@ -1,7 +1,5 @@
 """The network interfaces of this machine. A server may have hundreds, and most lead to no other machine."""
 
-from __future__ import annotations
-
 import fcntl
 import re
 import socket

@@ -11,8 +11,6 @@ The LAN is queried only if the user named no other source.
 A node asks again for neighbours that it may have missed, with pauses that double from 8 s to 10 minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -4,8 +4,6 @@ Some addresses of a machine do not lead to it: every Docker host has 172.17.0.1.
 the same subnet without a link between them, such as on separate GPU fabrics.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ large granules need no large burst. Lanes get roughly fair shares, because each 
 A node has a total limit and a limit per tier, which can protect a slow link between racks.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Protocol

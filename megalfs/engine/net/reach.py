@@ -6,8 +6,6 @@ user's own nodes listens there. This exception lets people try out several nodes
 marks its port with a locked file while it runs.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

@@ -1,7 +1,5 @@
 """Keeps the IP addresses of some hosts, for code that must not wait for a DNS server."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

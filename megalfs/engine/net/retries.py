@@ -13,8 +13,6 @@ An operation only says whether its error is lasting, and its caller chooses a `P
 | is any other | the pauses double until the time is over |
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

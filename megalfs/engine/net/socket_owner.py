@@ -4,8 +4,6 @@ sock_diag(7) looks up that one socket. Without it, as in some sandboxes, /proc/n
 That takes a tenth of a second on a busy server.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import struct

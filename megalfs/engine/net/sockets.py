@@ -4,8 +4,6 @@ Bulk bytes move on plain blocking sockets in threads: 4.5 GB/s verified, where a
 asyncio is imported lazily: it takes 30 ms, and `megalfs publish` needs only `reachable_host`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -4,8 +4,6 @@ Loopback stays direct. Code that cannot use the server calls `direct`, which ref
 itself, so an entry point cannot forget to pass it.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -4,8 +4,6 @@ The event loop does not keep tasks alive, and reports a failed task only when it
 tasks that are not awaited. It logs a failure at once, and `close` cancels the tasks that still run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

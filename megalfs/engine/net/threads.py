@@ -12,8 +12,6 @@ The first two use pools that the event loop itself needs. So a pool thread that 
 answers cannot delay the exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

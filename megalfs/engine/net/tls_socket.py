@@ -5,8 +5,6 @@ of 1 GiB over it spent more time in the interpreter than in the cipher. Here the
 into a memory BIO, and one call of the file that `http.client` reads takes all records that fit its buffer.
 """
 
-from __future__ import annotations
-
 import io
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """What a node lets a key read: the recorded blobs of its root, found files, and its running downloads."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Answers other nodes' requests about this node's files."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

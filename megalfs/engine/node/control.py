@@ -1,7 +1,5 @@
 """Requests that `seed`, `unpublish` and `node reload` send to the running node. `http/control_routes.py` answers."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, convert, to_builtins

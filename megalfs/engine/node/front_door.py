@@ -13,8 +13,6 @@ cheap for an attacker and would exhaust the node's descriptors.
 A pull that only nodes connect to never starts the HTTP server, whose import takes 0.15 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import resource

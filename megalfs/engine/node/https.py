@@ -3,8 +3,6 @@
 It never uses the node's key. One key must not sign for two protocols, and browsers do not accept Ed25519.
 """
 
-from __future__ import annotations
-
 import datetime
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Asks the node that runs on this root, with the token that only this user can read."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from http import HTTPStatus

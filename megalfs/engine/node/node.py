@@ -9,8 +9,6 @@ The node does not depend on git. An entry point passes in the services (an LFS s
 keep pointing inward.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import resource

@@ -3,14 +3,13 @@
 `front_door.py` dispatches the connections. The HTTP server may start as late as its first connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Protocol
+from pathlib import Path
+from typing import Protocol
 
 from megalfs.config import Settings
 from megalfs.engine.net import reach, socks
@@ -25,10 +24,6 @@ from megalfs.errors import (
     BusyError,
 )
 from megalfs.syntax.hostport import HostPort
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 BACKLOG = 512
 

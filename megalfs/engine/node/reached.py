@@ -5,8 +5,6 @@ that it sees, and whether it can dial us there. If it cannot, it may offer to re
 Relayed calls go to `FrontDoor` like any other connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

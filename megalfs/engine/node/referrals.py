@@ -1,7 +1,5 @@
 """Answers `referrals`: tells a leecher which other leechers have asked for the same small blobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence, Set
 
 from megalfs.engine.formats.ids import Oid

@@ -11,8 +11,6 @@ Machines of our cluster and keys whose repositories we follow may wait at any no
 `relay` is set, and each has a daily traffic limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -4,8 +4,6 @@ All parts of a node share one `Settings` object, so it is changed in place. Only
 rebuilt here. Settings that cannot change are logged, and keep their values until the next start.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING

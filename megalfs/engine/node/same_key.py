@@ -4,24 +4,19 @@ Trackers would treat them as one machine, and either could sign what the other p
 derived from its key, as it announces a file. It periodically asks which other nodes announce that id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
+from megalfs.config import Settings
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.health import Trouble
 from megalfs.engine.swarm.announcer import Announcer, Provider
+from megalfs.engine.swarm.peers import Peers
 from megalfs.errors import MegalfsError
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.engine.swarm.peers import Peers
-    from megalfs.syntax.hostport import HostPort
-    from megalfs.syntax.node_key import NodeKey
+from megalfs.syntax.hostport import HostPort
+from megalfs.syntax.node_key import NodeKey
 
 log = logging.getLogger(__name__)
 

@@ -4,8 +4,6 @@
 it runs. Once git uses a node, it also offers the root's repositories and git-lfs's objects.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

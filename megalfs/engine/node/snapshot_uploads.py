@@ -1,7 +1,5 @@
 """Marks the snapshots that a node is sending, so that `publish --live` leaves them. Closes the removed ones."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING

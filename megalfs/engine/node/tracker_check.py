@@ -1,7 +1,5 @@
 """Checks that other machines can reach this node through its trackers, before a link or a code is printed."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The files that arrive at this node before their oids are known. Members may read them as ranges meanwhile."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ hashes it once, and the file is then served again or recorded as changed. A miss
 again as soon as it is back. A small file does not wait for the scan, since `Store.open` hashes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -8,8 +8,6 @@ The array is a view of a bytearray, so searching a run for a one or a zero is a 
 call on a slice costs 0.5 us.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple, Self
 
 import numpy as np

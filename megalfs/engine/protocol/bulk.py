@@ -12,8 +12,6 @@ A peer may refer us to a leecher that has asked it for the same blob (`referrals
 leecher may send it first. If it does not, the blob is requested as any other, so a referral can only cause a delay.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence

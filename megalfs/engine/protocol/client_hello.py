@@ -3,8 +3,6 @@
 One port serves nodes and browsers, so the server must tell them apart before the handshake.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 RECORD_HEAD_BYTES = 5

@@ -5,8 +5,6 @@ payload is consumed exactly. Hostile input raises only `RemoteProtocolError`, an
 Unknown types are skipped, so a later version may add types.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from functools import lru_cache

@@ -4,8 +4,6 @@ Many local services trust connections from their own machine, and cloud metadata
 the user may name such addresses. Private networks are allowed, because clusters use them.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """What a node reports about its machine: its problems, the names that it keeps, and their disk."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct

@@ -10,8 +10,6 @@ refused, because two parsers might choose different values. Links are untrusted:
 header, a path or a scheme other than HTTP.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ session carries all messages except `Data`. A lane carries `Data` headers in one
 of its pieces.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from msgspec import Struct

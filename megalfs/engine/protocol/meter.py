@@ -1,7 +1,5 @@
 """Measures rates in bytes per second, with exponential decay and no start-up bias."""
 
-from __future__ import annotations
-
 import math
 
 TAU_S = 1.0

@@ -8,8 +8,6 @@ then the higher oid counts. The signer repeats each such record under its own ke
 That echo makes nobody an owner, and contests no other record.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable

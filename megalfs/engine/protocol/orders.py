@@ -4,8 +4,6 @@ An order has a subject, and replaces the earlier order on that subject. So two m
 sequence, and all end with the same one. Only the operator's key signs orders. No order has a path or a command.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@ pulled anywhere. The functions return the reason for refusing a path, or None; t
 The rules that need the file system (symbolic links, devices) are in `store`.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from bisect import bisect_right

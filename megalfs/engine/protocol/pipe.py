@@ -7,8 +7,6 @@ A rate that was measured with too few requests or connections is too low, and wo
 multiple of the product, and `ConnectionTrials` tests whether more connections add speed.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -6,8 +6,6 @@ Other blobs have other trees, so the uploads even out. A leecher that is first f
 since two copies would exceed its uplink.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Hashable, Mapping, Sequence, Set
 

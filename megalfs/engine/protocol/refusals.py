@@ -1,7 +1,5 @@
 """Errors as they are sent between nodes: a numeric kind and a human-readable line."""
 
-from __future__ import annotations
-
 from megalfs.errors import (
     BusyError,
     MegalfsError,

@@ -5,8 +5,6 @@
 A client tells the relay which node it wants, either in the TLS ClientHello or before the ticket of a lane.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import ipaddress

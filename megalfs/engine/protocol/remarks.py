@@ -1,7 +1,5 @@
 """A remark says who published a version, and why. It is signed apart, since a name record has fixed fields."""
 
-from __future__ import annotations
-
 import operator
 from contextlib import suppress
 from typing import Annotated

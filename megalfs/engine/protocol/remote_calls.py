@@ -6,8 +6,6 @@ One call has at most 1 MiB, and one peer 64 unanswered calls. Those of all peers
 to 4 KiB. A further call is refused as busy.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 from msgspec import Struct

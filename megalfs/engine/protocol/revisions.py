@@ -4,8 +4,6 @@ A channel and a label are both names with records of their own. A label's record
 signers then refuse to move it. Digits and steps have no record: they choose among the records of NAME.
 """
 
-from __future__ import annotations
-
 import re
 
 from megalfs.engine.protocol.names import main_name, parse_name

@@ -3,8 +3,6 @@
 `cryptography` is imported lazily. The import takes 50 ms, and parsing a key or a link does not need it.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hmac

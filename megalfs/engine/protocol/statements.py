@@ -3,8 +3,6 @@
 The signature covers the JSON's bytes, so a node passes on the fields that only a later version knows.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import Struct
 

@@ -1,13 +1,8 @@
 """Transfer counters (fetched per source, reused, rejected) and progress snapshots."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from msgspec import Struct, field
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 LOGIN_PHASE = "login"  # git may be asking the user on the terminal
 

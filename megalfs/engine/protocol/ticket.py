@@ -6,8 +6,6 @@ An operator's ticket ends with `operator_secret=<64 hex digits>`. After a new se
 fingerprint of each earlier one, so a member that joins late knows its cluster. `hub_owner=` gives each of `hub_owners`.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 

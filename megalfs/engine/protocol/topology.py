@@ -4,8 +4,6 @@ Only the order of tiers matters. A piece that a cheaper tier offers is not reque
 piece crosses a slow link about once.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from msgspec import Struct

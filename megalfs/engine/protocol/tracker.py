@@ -9,8 +9,6 @@ peers. A full table evicts entries of the sender that has the most.
 The tracker does not vouch for names. A client must know which signing key it trusts.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections import Counter

@@ -15,8 +15,6 @@ Experiments that gained nothing (bench/NOTES.md has the method):
 - One C call for a whole run: halves the time under the lock, but is a second data path with its own libcrypto.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

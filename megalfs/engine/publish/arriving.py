@@ -3,8 +3,6 @@
 Files that mostly wait for their bytes take turns at hashing. They then need one slot together, instead of one each.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

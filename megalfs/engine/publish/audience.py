@@ -5,8 +5,6 @@ there and below it, until the user changes them. If the path leads through a sym
 A name has readers too (`name_readers.py`), and passes them to the path of its next version.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from functools import cache

@@ -4,12 +4,10 @@ A window is read into a slot, after some headroom. The headroom takes the uncut 
 call sees one contiguous buffer. The rest waits in its own buffer, since another file may take the slot meanwhile.
 """
 
-from __future__ import annotations
-
 import os
 from array import array
+from collections.abc import Callable, Iterator
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -20,9 +18,6 @@ from megalfs.engine.disk.files import pread_into
 from megalfs.engine.disk.stamp import ChangedError
 from megalfs.engine.formats.layout import Layout, NeedMore, Plain, regions
 from megalfs.engine.formats.profile import Profile
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 # The uncut rest of each window is copied, which takes 3 % of the time at 2 MiB. Larger windows gain nothing.
 SLOT_BYTES = 4 << 20

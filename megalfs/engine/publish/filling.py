@@ -1,7 +1,5 @@
 """`publish --to`: uploads published blobs to a bucket, so that a cluster can start when no node is up."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

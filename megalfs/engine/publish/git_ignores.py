@@ -3,8 +3,6 @@
 Other ignored files are published, since weights are usually among them. A `.gitignore` counts without a repository too.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import suppress

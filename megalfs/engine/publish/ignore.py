@@ -1,7 +1,5 @@
 """The rules of gitignore(5), for `--exclude` and `.megalfsignore`. wcmatch does the globbing."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path

@@ -11,8 +11,6 @@ occupy the other cores. That takes less CPU time, and one slot, which other file
 processors then find cut points within the SHA-256 loop at almost no cost.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import queue

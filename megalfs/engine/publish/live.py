@@ -9,8 +9,6 @@ Up to 3 older steps stay for 10 s after their last byte was sent, or for 60 s if
 Young steps are those of the last 10 s, up to 1 GiB. The newest survives `gc` and restarts.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -7,8 +7,6 @@ and nodes still serve it. But a command resolves the symlink, and so looks for a
 count as found.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import cache

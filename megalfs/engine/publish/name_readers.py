@@ -1,7 +1,5 @@
 """The readers of a name. Its next version has them, from any path."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.engine.protocol.names import main_name

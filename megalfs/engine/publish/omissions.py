@@ -5,8 +5,6 @@
 unreadable directory is an error. Naming an unpublished or set-aside path itself publishes it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Mapping, Sequence, Set

@@ -1,7 +1,5 @@
 """Publishes a directory: each file in place, and the tree blob that lists them all."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

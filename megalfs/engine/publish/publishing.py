@@ -3,8 +3,6 @@
 A directory becomes a tree blob beside the blobs of its files, so a sharded model is one name and one link.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 import os

@@ -7,8 +7,6 @@ A version that changes during hashing is skipped. The old version also stays if 
 or on another device. Its overwritten files cannot be served.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Sequence

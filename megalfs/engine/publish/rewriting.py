@@ -3,8 +3,6 @@
 Only the times of writing tell. A frozen shard has the same bytes in every step, and a dead writer rests for ever.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import TYPE_CHECKING

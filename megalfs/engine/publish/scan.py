@@ -5,8 +5,6 @@ since its files are there already. One that leads outside may hold a part of the
 the user must decide. Temporary files, roots, `.git` and the notes of `hf download --local-dir` are skipped silently.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

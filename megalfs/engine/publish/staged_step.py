@@ -1,7 +1,5 @@
 """Writes the weights of a trainer's step, and hashes each file in a thread of its own."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import contextmanager

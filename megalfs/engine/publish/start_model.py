@@ -1,7 +1,5 @@
 """Compares a step with the model that its training began from. Servers load it with that model's settings."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Stops serving files without deleting them, and tells originals from pulled copies."""
 
-from __future__ import annotations
-
 import os
 from functools import cache
 from pathlib import Path

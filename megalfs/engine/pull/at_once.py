@@ -4,8 +4,6 @@ A file spends several round trips before its first byte and after its last. Othe
 Writes to one file do not run in parallel, so each core gets a file too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Runs one pull command: resolves its TARGETs, takes the lock, plans, runs the jobs, and sums the figures."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Sequence

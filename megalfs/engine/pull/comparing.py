@@ -1,11 +1,9 @@
 """Gets the lists of files and the manifests that `megalfs diff` compares. It fetches no file."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -14,6 +12,7 @@ from megalfs import on_disk
 from megalfs.engine.chunk.differences import Difference, File, compare, differing
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk.paths import real_path
+from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.whole import is_weights
 from megalfs.engine.names.lookup import Names
 from megalfs.engine.net.threads import StopSignal
@@ -32,11 +31,6 @@ from megalfs.engine.pull.trees import Trees, is_tree
 from megalfs.engine.writing.originals import Originals
 from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.syntax.sources import Sources
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from megalfs.engine.formats.ids import Oid
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """Finds the conflicts of a whole command before its first byte, so that a refusal changes no file."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,11 +1,8 @@
 """Decides where the blobs and trees of a command go: what `-o DEST` means, and which names are accepted."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs import on_disk
 from megalfs.engine.disk.paths import one_spelling, real_path
@@ -13,14 +10,12 @@ from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.targets import Wanted
 from megalfs.engine.pull.trees import is_tree
+from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.path_marks import begun_versions
 from megalfs.errors import (
     PolicyError,
     UsageError,
 )
-
-if TYPE_CHECKING:
-    from megalfs.engine.store.blobs import Store
 
 
 class Destinations:

@@ -6,8 +6,6 @@ proven. It replaces only what an earlier pull of that name has brought, and only
 A pull by file name asks up to 50 members from each tracker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

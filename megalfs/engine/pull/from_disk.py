@@ -1,7 +1,5 @@
 """Finishes a job without the network: its target is right already, or another file of this disk has the blob."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator, Sequence

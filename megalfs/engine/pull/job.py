@@ -1,11 +1,11 @@
 """The jobs of a pull command. Each has a wanted blob, a target and its progress."""
 
-from __future__ import annotations
-
 import threading
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache
 from hashlib import sha256
-from typing import TYPE_CHECKING, Protocol
+from pathlib import Path
+from typing import Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -13,18 +13,12 @@ from msgspec.structs import replace
 from megalfs.engine.disk.files import write_atomic, write_new
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.stamp import Stamp, stamp_of
-from megalfs.engine.disk.target import among_other_pulls, check_target, in_the_way
+from megalfs.engine.disk.target import Directory, among_other_pulls, check_target, in_the_way
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.protocol.tally import Snapshot, Tally
 from megalfs.engine.pull.targets import Wanted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
-    from pathlib import Path
-
-    from megalfs.engine.disk.target import Directory
-    from megalfs.errors import MegalfsError
+from megalfs.errors import MegalfsError
 
 SMALL_BYTES_MAX = 64 << 20
 THIS_DISK = ""

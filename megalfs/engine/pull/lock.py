@@ -21,8 +21,6 @@ Limits:
 - Without a source, the last tasks fail only after three times `--wait-peers`. Lower `--wait-peers`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -3,8 +3,6 @@
 The pull then takes the rest from peers, and tries the origins for only four missing files.
 """
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 from msgspec.structs import replace

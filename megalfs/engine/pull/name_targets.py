@@ -1,7 +1,5 @@
 """Resolves a TARGET that may be a name: a signed name, a short oid, an earlier pull, or a member's file name."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Set
 from contextlib import suppress

@@ -5,8 +5,6 @@ The entry point puts its schemes into `PullOptions.schemes`. Each may change the
 others. If a source lists no oids, a `Stage` brings its files to this disk first.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct, field

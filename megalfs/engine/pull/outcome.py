@@ -1,7 +1,5 @@
 """Collects what becomes of one command's TARGETs, and turns their failures into one error."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

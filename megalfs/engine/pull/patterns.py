@@ -3,8 +3,6 @@
 The syntax is that of .gitignore. A directory matches everything in it. A pattern without a slash matches at any depth.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache

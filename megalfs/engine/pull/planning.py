@@ -4,8 +4,6 @@ A dry run waits 1 s for a list of files, unless its destination exists or `--wai
 apply to a single file that only its SHA-256 names.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from functools import partial

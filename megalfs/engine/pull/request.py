@@ -3,8 +3,6 @@
 `PullSummary` describes a whole command. `PullRequest` describes one blob.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING

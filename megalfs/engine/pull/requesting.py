@@ -1,19 +1,14 @@
 """Makes the request for each blob of a command, from its TARGET, the options and the settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from megalfs.config import Settings
 from megalfs.engine.pull.from_disk import FromDisk
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.pull.request import Located, PullRequest
 from megalfs.engine.pull.targets import Wanted
 from megalfs.syntax.sources import Sources
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
 
 
 class Requests:

@@ -1,7 +1,5 @@
 """Finds the blobs and trees that a command's TARGETs mean, apart from those of schemes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shlex

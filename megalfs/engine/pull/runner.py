@@ -1,7 +1,5 @@
 """Runs the jobs of a command: small files in bulk, and the others a few at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Takes the TARGETs of a command's schemes through the steps of `SchemePull`. A TARGET that fails drops out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path

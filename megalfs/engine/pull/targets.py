@@ -4,8 +4,6 @@
 network. `name_targets.py` resolves names.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,7 +1,5 @@
 """Pulls and reads the trees of a command. A tree is a blob, and stays in the root."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ the content. So the same command resumes, and the pulls of several machines shar
 arrived, `engine/writing/switches.py` gives them their names.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import suppress

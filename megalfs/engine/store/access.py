@@ -6,8 +6,6 @@ made public. A row `all:ID` there is the user's word that a member of a cluster 
 that add a reader. `reasons.py` decides from these lists who may read a blob.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Set
 from pathlib import Path

@@ -9,8 +9,6 @@ further reader until a holder has sent them, and their chunks are withheld until
 release would serve files that are closed now, so `engine/store/upgrade.py` keeps them out of a converted root.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from contextlib import suppress

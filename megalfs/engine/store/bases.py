@@ -12,8 +12,6 @@ Limits:
   against the start or the end of the file.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

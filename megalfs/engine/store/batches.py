@@ -4,8 +4,6 @@ A transaction rewrites the record of each blob that it changes, and a record lis
 have thousands of equal files, such as labels or empty files. So equal files go together, and more of them fit a batch.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -4,8 +4,6 @@ It also chooses the reasons of a new file. Bytes that are private here prove not
 their copy gets no further reader.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

@@ -5,13 +5,12 @@ that it had when it was hashed. A modified file is suspect, and is not served un
 `checks.recheck`, or by `open` if it is small.
 """
 
-from __future__ import annotations
-
 import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from megalfs.engine.disk.files import pread_into
 from megalfs.engine.disk.mounts import hangs, watched
@@ -27,15 +26,11 @@ from megalfs.engine.store.manifests import Manifests
 from megalfs.engine.store.name_records import NameRecords
 from megalfs.engine.store.open_blob import OpenBlob
 from megalfs.engine.store.records import Records
+from megalfs.engine.store.root import Root
 from megalfs.engine.store.sidecars import Sidecars
 from megalfs.engine.store.state import FileState, best_states, file_state, place_state
 from megalfs.engine.store.touched import TouchedFiles
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from megalfs.engine.store.root import Root
 
 GOOD_PATHS_MAX = 4096
 

@@ -1,20 +1,14 @@
 """Lets the temporary root of a pull use the key and the files of a root that is read-only or full."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from megalfs.engine.store.older_paths import PULLED_LOG
 from megalfs.engine.store.path_table import TABLE_NAME
 from megalfs.engine.store.record_log import LOG_NAME
-from megalfs.engine.store.root import REPOS_NAME
+from megalfs.engine.store.root import REPOS_NAME, Root
 from megalfs.errors import MegalfsError
-
-if TYPE_CHECKING:
-    from megalfs.engine.store.root import Root
 
 
 def borrow_records(source: Root, target: Root) -> None:

@@ -4,8 +4,6 @@ A receiver knows only the manifest of the blob that it wants. If that lists tens
 them too. Other checkpoints are matched by name and size. The sender then decides by the bytes (`chunk/alike.py`).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -1,7 +1,5 @@
 """Hashes recorded files again, and records the results. A good file is offered again, and any other is withdrawn."""
 
-from __future__ import annotations
-
 from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path

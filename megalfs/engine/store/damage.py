@@ -4,8 +4,6 @@ After a read error, a node hashes the file again after at least 10 seconds, and 
 disk fails, a node passes the Hub's bytes through, and shares nothing.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

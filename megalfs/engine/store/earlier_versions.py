@@ -1,7 +1,5 @@
 """The files of a name's earlier versions. They are the best guess of a base for the version that is being pulled."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A database row would cost 59 bytes and 7 microseconds per chunk. A sorted column
 from the existing manifest. Prefixes collide only if an attacker intends it, so each hit is compared in full.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections import OrderedDict

@@ -4,8 +4,6 @@
 them as sources of blobs.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:

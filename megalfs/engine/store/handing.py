@@ -3,8 +3,6 @@
 Each such node has a log while it runs. So nothing that it was handed outlasts it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Lists a root's content as users see it: files and directories with name, size and state."""
 
-from __future__ import annotations
-
 import os
 from binascii import hexlify, unhexlify
 from collections import Counter

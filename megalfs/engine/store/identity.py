@@ -1,7 +1,5 @@
 """The key of one host, and the token that its local programs send to the node."""
 
-from __future__ import annotations
-
 import base64
 import errno
 import os

@@ -6,8 +6,6 @@ record log, written before the commit. A damaged, missing or older database is r
 `Index` has the blobs and their files. Its parts have the manifests, the names, and the database file.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import contextmanager, nullcontext

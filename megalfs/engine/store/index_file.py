@@ -10,8 +10,6 @@ Without such a directory, it is in memory. A disk error never moves an existing 
 not follow.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

@@ -1,7 +1,5 @@
 """The manifests that the index knows. Those of small blobs are in the index itself; the others are sidecars."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct

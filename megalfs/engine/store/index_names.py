@@ -1,7 +1,5 @@
 """The signed name records that the index knows."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -4,8 +4,6 @@ A secret that changes in its file is the same cluster's. A ticket of another clu
 id beside it. So every root that uses those settings notices the move, also that of a service or of another host.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from pathlib import Path

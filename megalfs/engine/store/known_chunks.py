@@ -4,8 +4,6 @@ A pull looks up all its chunks at once. Without this table, each pull opened eve
 cost a million reads.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The manifest of a large blob is a file. That of a small blob is in the record log, or follows from the blob's bytes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

@@ -12,8 +12,6 @@ Settings and secrets:
   asks the members for them again.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The history of names: every record that this root has seen, in one file per name. Their remarks lie beside it."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from contextlib import suppress

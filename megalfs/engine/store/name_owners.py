@@ -4,8 +4,6 @@ A key becomes the owner when the user accepts it, or when it is the only cluster
 owner of a name also owns its channels. Each name has one file, so the first of two processes wins without a lock.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The newest signed record that this host has seen of each name. An older record is refused."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ A record's `seq` is the signing time in seconds, or the previous `seq` plus one.
 publisher whose clock is behind does not replace a valid record by one that has expired on all other machines.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import pwd

@@ -4,8 +4,6 @@ There, `restricted` lists the subjects of a blob: paths, repositories, remotes, 
 A blob is public if it has no subject, or one without rows in `readers`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

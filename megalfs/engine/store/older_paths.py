@@ -9,8 +9,6 @@ Their names and keys are the table's hashes, or longer. The table is written who
 host has its new format. So a killed conversion can start again.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress

@@ -4,8 +4,6 @@ The file belongs to the store, or is the partial of a running pull. The descript
 serving the file under its final name.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Reads the private half of the operator's key, which only an operator's machines have."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

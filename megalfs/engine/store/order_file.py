@@ -3,8 +3,6 @@
 Two processes may write the file at once, and lose an order. The next swap with a member brings it back.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

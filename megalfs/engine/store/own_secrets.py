@@ -1,7 +1,5 @@
 """Recognises megalfs's own secrets by their content, so that no copy or symlink of one is published."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

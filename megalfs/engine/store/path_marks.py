@@ -3,8 +3,6 @@
 The last two are cells of the table of paths. An unpublished path is a rule of access, and has a synced file of its own.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from contextlib import suppress

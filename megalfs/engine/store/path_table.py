@@ -17,8 +17,6 @@ Two notes travel with the files instead, for pulls with other roots: `engine/dis
 `hub/cache/directory.py`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

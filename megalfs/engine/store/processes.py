@@ -4,15 +4,12 @@ A record counts while its process locks the byte of the host's directory that th
 do, since each container has its own. It decides only for a record without a lock: the file system may have none.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -25,10 +22,6 @@ from megalfs.errors import (
     BusyError,
     SpaceError,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 _REMOVING_BYTE = 0  # of the host's directory; each process locks one of the later bytes
 LOCK = "node.lock"

@@ -4,8 +4,6 @@ Each path has a mark, whose own name starts with the id of the file name. So lis
 announce. A mark is only a hint: the index decides whether the path still holds that blob.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from contextlib import suppress

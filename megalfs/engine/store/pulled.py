@@ -5,8 +5,6 @@ writes it, and adds the file's mtime when it ends. A lost cell only makes later 
 stops no pull.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import TYPE_CHECKING

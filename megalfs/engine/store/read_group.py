@@ -3,8 +3,6 @@
 A group leaves out each file that has a fault. Callers handle those one by one, which also explains the errors.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import stat

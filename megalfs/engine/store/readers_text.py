@@ -1,7 +1,5 @@
 """Says in words who can read what a command offers."""
 
-from __future__ import annotations
-
 from megalfs.engine.store.reasons import EVERYONE, Lists, Readers
 from megalfs.engine.store.root import Root
 from megalfs.errors import NotAuthorisedError

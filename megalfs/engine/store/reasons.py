@@ -25,20 +25,16 @@ A blob's readers are those of all its files together, with three exceptions:
 3. A reason with a `rank` is a decision about the bytes. If the latest decision is private, no file makes them public.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.syntax.node_key import CLUSTER_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
 
 
 class Reason(NamedTuple):

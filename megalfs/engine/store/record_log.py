@@ -6,12 +6,12 @@ A line has the whole record of its blob, so the last valid line of an oid counts
 other line. Compaction writes the valid lines to a new file, syncs it, and renames it over the log.
 """
 
-from __future__ import annotations
-
 import io
 import os
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, BinaryIO
+from pathlib import Path
+from typing import BinaryIO
 from zlib import crc32
 
 import msgspec
@@ -21,10 +21,6 @@ from megalfs import on_disk
 from megalfs.engine.disk.appending import appending
 from megalfs.engine.disk.files import write_atomic
 from megalfs.engine.disk.os_errors import map_os_errors
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from pathlib import Path
 
 LOG_NAME = "small-1.log"  # the number is the version of the format
 LOGGED_BYTES_MAX = 64 << 20  # such a manifest has about 20 kB, which each change logs again

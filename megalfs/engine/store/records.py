@@ -4,8 +4,6 @@ A blob of up to 64 MiB is recorded as a line of the record log. Larger blobs, tr
 individually have sidecars: links name their manifests, and the other hosts of a shared root read them.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import nullcontext, suppress
 from pathlib import Path

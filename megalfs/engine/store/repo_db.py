@@ -5,8 +5,6 @@ rollback journal, which is safe with several processes. WAL has a bug in the SQL
 the file while a node runs, and the node detects that by `data_version`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import threading

@@ -29,8 +29,6 @@ a move from NFS to a local disk, the key and the records count only if the machi
 move they stay in the root, unused.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

@@ -7,8 +7,6 @@ of these files: `record_log.py` has their records.
 `fill_index` builds an index from the sidecars, for `repair` and to replace a damaged or older database.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

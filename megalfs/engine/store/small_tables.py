@@ -3,8 +3,6 @@
 An index of release 0.1.0 lacks them. The trigger notes the blobs that are forgotten.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any

@@ -6,8 +6,6 @@ live/<hash of the name>/<number>.sent     touched while a node sends from the co
 live/<hash of the name>/next/             a directory that a program fills; its files are moved instead of copied
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Checks a blob's files to tell whether it can be served. `ls`, `status` and nodes report this state."""
 
-from __future__ import annotations
-
 import os
 import stat
 from enum import Enum

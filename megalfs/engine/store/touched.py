@@ -1,7 +1,5 @@
 """Tells quickly whether a file with a new stamp still holds its blob. A small file is hashed, a large one sampled."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ So writers queue with tickets. A ticket is a lock on one byte of a file, at an o
 kernel removes it when its process ends.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack, contextmanager, suppress
 from time import monotonic_ns, sleep

@@ -12,8 +12,6 @@ An upgrade shuts older releases out, converts the records, and then creates the 
 command repeats it from the start. So every step must be repeatable.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

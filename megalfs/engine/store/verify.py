@@ -6,8 +6,6 @@ a few MiB, so memory does not depend on the file's size.
 `holds_blob` hashes a user's file again to check that it still holds its blob.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Decides which nodes get a session: by their keys, by bans, and by the limit on sessions."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection

@@ -5,8 +5,6 @@ A node sends all its blobs and names after a change, and otherwise only their di
 first are announced first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -16,13 +14,14 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from megalfs.config import Settings
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.peer.session import Session
 from megalfs.engine.net.tasks import Tasks, jittered, wait_at_most
 from megalfs.engine.net.threads import for_asker, for_waiting_asker
 from megalfs.engine.protocol.endpoints import host_named_by
@@ -52,11 +51,8 @@ from megalfs.engine.swarm.swarms import Swarms
 from megalfs.engine.swarm.troubles import Troubles
 from megalfs.errors import MegalfsError, NotAuthorisedError, TemporaryError, UsageError
 from megalfs.syntax.hostport import HostPort
+from megalfs.syntax.node_key import NodeKey
 from megalfs.syntax.sources import endpoint_of
-
-if TYPE_CHECKING:
-    from megalfs.engine.net.peer.session import Session
-    from megalfs.syntax.node_key import NodeKey
 
 log = logging.getLogger(__name__)
 

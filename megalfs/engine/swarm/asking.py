@@ -1,7 +1,5 @@
 """Asks nodes and buckets in such a way that a silent one does not delay the work."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ read is never announced or used as a base, since a difference would reveal its b
 was never hashed, since its name may be wrong. A base that is not public makes the session's lanes encrypted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path

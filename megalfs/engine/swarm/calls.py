@@ -9,8 +9,6 @@ missing field gets its default. A message has at most 1 MiB; longer data needs a
 handler's error is raised at the calling node. Every caller has proven its key and is allowed to connect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Dials each address once at a time, and knows how long a caller should wait for a node that is silent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Passes each message of a control connection to the part of the node that it is for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from megalfs.engine.formats.ids import ManifestId, Oid

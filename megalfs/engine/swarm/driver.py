@@ -5,8 +5,6 @@ here runs on the event loop. Lane threads report through `Lanes`, which posts to
 exchange, the origins and the uploads each have a part.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -3,8 +3,6 @@
 A terminal shows a sentence. A log gets the event's name and its fields in machine-readable form.
 """
 
-from __future__ import annotations
-
 import logging
 
 EVENTS = "megalfs.events"  # enabled only in servers; a pull shows progress instead

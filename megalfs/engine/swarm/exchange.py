@@ -1,7 +1,5 @@
 """Peer exchange: tells the peers of one swarm where to dial each other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 

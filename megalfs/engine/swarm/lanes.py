@@ -4,8 +4,6 @@ The side that dialled a session opens all its lanes, and chooses their paths. La
 Everything else here runs on the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ Only an answer confirms that the local version is the newest. Without this recor
 itself up to date indefinitely.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 

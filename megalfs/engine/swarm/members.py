@@ -1,7 +1,5 @@
 """Which nodes take part in one swarm, which were invited, and which wait for an answer to their Join."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The plain HTTP servers of one swarm. The scheduler treats each as a peer that has the whole blob."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

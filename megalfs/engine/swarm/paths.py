@@ -9,8 +9,6 @@ no further path with `socks` or a relay, or if `listen` is unset and `advertise`
 applies to each path.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

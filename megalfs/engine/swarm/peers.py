@@ -4,8 +4,6 @@ A node is identified by the key that it proves in TLS, and each process with tha
 share one control connection, regardless of which one dialled. Everything except the lanes runs on the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The requests and responses that nodes exchange about their files. `calls.py` transports them."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

@@ -6,8 +6,6 @@ second, and each runs the scheduler. So pieces are reported immediately only if 
 reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ They take the lanes, paths, encryption and hashing of a real transfer. They touc
 ends compute the bytes themselves, so only members can ask, and they learn nothing of a node's files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Sequence

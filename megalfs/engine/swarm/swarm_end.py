@@ -1,7 +1,5 @@
 """What the connections need of a swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -4,8 +4,6 @@ A seeding swarm is opened when a peer joins it and closed when it has been idle,
 A pull supplies its own driver, which stays here to seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Logs a problem when it begins or recurs, rather than at every check."""
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Hashable

@@ -1,7 +1,5 @@
 """Hands the runs of one swarm to the lanes, checks the readers again meanwhile, and counts what each peer got."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -7,8 +7,6 @@ first step must gain 30 %. A step takes about 0.3 s, and a long link gets its fi
 Lanes that gain nothing are closed, and all added ones after 10 s without a transfer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ Users' files are never removed. The report counts the bytes that the file system
 frees nothing, and is reported separately.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from binascii import unhexlify

@@ -1,7 +1,5 @@
 """Lists temporary files that no pull can resume, so that a later command removes them after a kill."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING

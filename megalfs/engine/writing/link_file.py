@@ -7,8 +7,6 @@ gets a reflink or a copy, because writing to a hard-linked file would damage the
 A killed copy can leave hidden `.megalfs-link` files of up to 1 MiB, which nothing removes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import ExitStack, suppress

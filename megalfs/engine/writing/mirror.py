@@ -1,12 +1,10 @@
 """`pull --delete`: the directories that it refuses, and the files that it finds to remove."""
 
-from __future__ import annotations
-
 import os
 import pwd
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs import on_disk
 from megalfs.engine.disk.foreign import REPO_FOLDER, is_cached
@@ -17,9 +15,6 @@ from megalfs.engine.disk.takeover import is_temporary
 from megalfs.engine.protocol.pathrules import is_set_aside
 from megalfs.engine.store.root import is_root
 from megalfs.errors import PolicyError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 HUB_CACHE, KEEP_DIR = "a cache of the Hub", "keep_dir"
 _ROOT = "a root of megalfs"

@@ -27,8 +27,6 @@ Limits:
   removes it. Use a relative symlink.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import suppress

@@ -4,20 +4,15 @@ A single file does not replace it, unless the user has named that path or has fo
 replaces. So does a pull that finds no source noted.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.store.path_marks import BY_ADDRESS
 from megalfs.errors import PolicyError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 log = logging.getLogger(__name__)
 

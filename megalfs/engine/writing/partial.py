@@ -9,8 +9,6 @@ The whole size is allocated first, so a full disk is detected before the first b
 the partial and its allocation stay, and the next run resumes.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

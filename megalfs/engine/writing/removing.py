@@ -1,7 +1,5 @@
 """Removes published and pulled files and directories. Found files and the user's edits stay."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from contextlib import nullcontext, suppress

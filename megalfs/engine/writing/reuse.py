@@ -5,8 +5,6 @@ in runs that are consecutive in both files, so an unchanged region takes a few l
 every byte is hashed between the read and the write.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from itertools import pairwise

@@ -4,8 +4,6 @@ A journal in the root lists these steps before the first one. So the next comman
 Each step can be repeated, and changes a path only while that has the file which the journal names.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ A version is recorded before its first file is created. So a later pull can resu
 remove the files that only earlier versions had. `originals.py` decides about each such file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

@@ -4,8 +4,6 @@ The order is that of a single pull: data before the rename, the rename before th
 later pull could resume. A journal in the root lists its temporary files, so the next command removes them after a kill.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """Compares the machines' reports with what the cluster has signed, and finds what needs attention."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal
 

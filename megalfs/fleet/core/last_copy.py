@@ -1,7 +1,5 @@
 """Whether an order to drop a name would delete the last copy of its version."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from megalfs.engine.protocol.orders import DROP, Machine, Order

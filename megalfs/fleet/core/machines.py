@@ -3,8 +3,6 @@
 A machine that stops reporting stays listed for a day, since operators need to see dead machines.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache

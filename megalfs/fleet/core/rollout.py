@@ -1,7 +1,5 @@
 """Decides from the fleet's report whether a roll-out may go on from a channel to all machines."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keeps the table of names in step with the best chain of a Bitcoin node."""
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left
 from typing import TYPE_CHECKING

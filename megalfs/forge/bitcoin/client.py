@@ -1,7 +1,5 @@
 """The calls of Bitcoin Core's JSON-RPC that names need. All methods block, and raise MegalfsError."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping
 from pathlib import Path

@@ -9,8 +9,6 @@ A reservation's age counts from the first block with its text. SALT is 11 charac
 push of at most 80 bytes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

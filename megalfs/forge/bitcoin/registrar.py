@@ -4,8 +4,6 @@ The salt and each signed transaction are on the disk before anything is sent. Af
 sent again, so no step is paid twice.
 """
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal

@@ -1,7 +1,5 @@
 """The registry in a running node: follows the chain, sends the user's reveals, and answers nodes and programs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

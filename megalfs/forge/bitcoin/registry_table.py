@@ -1,7 +1,5 @@
 """The names on Bitcoin up to some block, in SQLite. The file can be deleted; it is then rebuilt from the chain."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import cast

@@ -1,23 +1,22 @@
 """Looks up names on Bitcoin, in this root's own table or at the node of the setting `names_from`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from megalfs import on_disk
+from megalfs.config import Settings
 from megalfs.engine.disk.records import write_record
 from megalfs.engine.net import reach
 from megalfs.engine.net.peer import tls
 from megalfs.engine.net.peer.dial import open_stream
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.protocol.signing import SigningKey
+from megalfs.engine.store.root import Root
 from megalfs.errors import (
     ConfigError,
     MegalfsError,
@@ -32,12 +31,8 @@ from megalfs.forge.bitcoin.core import NAME, SERVICE, RegisteredName
 from megalfs.forge.bitcoin.registry_table import RegistryTable
 from megalfs.forge.repos.core.repoid import RepoUrl
 from megalfs.forge.repos.table import Repos
+from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.engine.store.root import Root
-    from megalfs.syntax.hostport import HostPort
 
 STREAM = "names"  # its subject is SERVICE/NAME, and its one frame a RegisteredName as JSON
 ANSWER_S_MAX = 30.0

@@ -4,8 +4,6 @@
 the author's machine.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from base64 import b85decode
@@ -13,15 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs.errors import IntegrityError
+from megalfs.forge.board.core.notes import Note
 from megalfs.forge.repos.bundles import PATCH_BYTES_MAX, commit_of, make_bundle, scratch_repository
 from megalfs.forge.repos.core.refs import object_format, object_name
 from megalfs.git.gitcmd import run_git
-
-if TYPE_CHECKING:
-    from megalfs.forge.board.core.notes import Note
 
 _DELTA = re.compile(r"^delta \d+$", re.MULTILINE)  # a tiny delta can exhaust memory
 _BINARY = re.compile(rb"^(?:GIT binary patch|(?:Binary files|Files) .*differ)$", re.MULTILINE)

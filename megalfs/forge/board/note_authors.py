@@ -1,7 +1,5 @@
 """The Nostr key that signs this host's notes: the node's own, unless the user has imported a key."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.files import write_atomic

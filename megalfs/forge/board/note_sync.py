@@ -8,8 +8,6 @@ Each exchange opens its own stream, which dials the key's current address. Calls
 network outage they would wait on the dead one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

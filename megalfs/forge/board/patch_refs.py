@@ -1,13 +1,11 @@
 """Stores each patch as a ref, so that stock git can fetch and merge it."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs import on_disk
 from megalfs.errors import IntegrityError, StoreError, TemporaryError
+from megalfs.forge.board.core.versions import PatchVersion
 from megalfs.forge.repos.bundles import (
     STRICT,
     commit_of,
@@ -18,11 +16,8 @@ from megalfs.forge.repos.bundles import (
     scratch_repository,
 )
 from megalfs.forge.repos.shared import refs_under_patches, shown_tips
+from megalfs.forge.repos.table import Repo
 from megalfs.git.gitcmd import only_writer, run_git
-
-if TYPE_CHECKING:
-    from megalfs.forge.board.core.versions import PatchVersion
-    from megalfs.forge.repos.table import Repo
 
 _INCOMING = "refs/megalfs/patch"
 

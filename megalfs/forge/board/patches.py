@@ -8,8 +8,6 @@
 So a maintainer needs only git, and the author may be offline. Only open patches are kept.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 A note is stored only if it is verified and belongs to its repository. Authors other than maintainers have a quota.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Each command only reads and writes the local table. The node of this root exchanges the notes with peers.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import unicodedata

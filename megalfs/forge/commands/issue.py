@@ -1,7 +1,5 @@
 """`megalfs issue`: the issues of a shared repository. It also works offline."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

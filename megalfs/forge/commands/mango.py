@@ -1,7 +1,5 @@
 """`megalfs mango`: creates the contract of a `mango://` remote, and manages its writers."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

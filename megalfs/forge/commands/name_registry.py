@@ -1,7 +1,5 @@
 """`megalfs name register` and `megalfs name lookup`: names on Bitcoin."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 

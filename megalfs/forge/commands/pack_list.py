@@ -1,7 +1,5 @@
 """`megalfs repo pack`: checks a git pack and lists its entries. It needs no index and no repository."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`megalfs patch`: offer commits to a repository that you cannot push to, and merge the patches of others."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING

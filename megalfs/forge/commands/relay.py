@@ -1,7 +1,5 @@
 """`megalfs repo relay`: Nostr relays that have the issues and patches of a repository."""
 
-from __future__ import annotations
-
 import re
 import sys
 from contextlib import suppress

@@ -1,16 +1,10 @@
 """The arguments of `megalfs repo`: share repositories, list those of peers, clone and update them by id."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from megalfs.cli.arguments import add_command, add_group, add_many, node_key, reader, seconds
+from megalfs.cli.arguments import Commands, add_command, add_group, add_many, node_key, reader, seconds
 from megalfs.forge.commands import pack_list, relay, repo_clone, repo_find, repo_list, repo_share
-
-if TYPE_CHECKING:
-    from megalfs.cli.arguments import Commands
 
 INVITED_S = 7 * 86400.0
 

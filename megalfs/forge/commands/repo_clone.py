@@ -1,7 +1,5 @@
 """`megalfs repo clone|pull|sync|object`: takes history from other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

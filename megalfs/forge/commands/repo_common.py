@@ -1,7 +1,5 @@
 """What the commands of `megalfs repo` share: the table, the repository that they name, and the running node."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`megalfs repo find`, and what other `repo` commands show of the DHT and of mirrors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any

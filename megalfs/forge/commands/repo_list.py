@@ -1,7 +1,5 @@
 """`megalfs repo list|log`: repositories and pushes, as JSON fields and as lines of text."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, cast

@@ -1,7 +1,5 @@
 """`megalfs repo add|fork|invite|allow|forbid|remove`: which repositories are shared, and with which keys."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """A read-only client (BEP 43) of the BitTorrent DHT on one IPv4 UDP socket. The logic is in `forge/dht/core/dht.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

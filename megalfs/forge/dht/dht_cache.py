@@ -3,8 +3,6 @@
 A lost or damaged file only empties the cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path

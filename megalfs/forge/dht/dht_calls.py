@@ -1,7 +1,5 @@
 """Calls to a node found in the DHT. Such a node is untrusted: it gets a hash, and never joins our gossip."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

@@ -6,8 +6,6 @@ A repository is published if it is open to everyone, and one of these holds:
 - it is a mirror.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import zip_longest

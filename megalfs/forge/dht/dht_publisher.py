@@ -3,8 +3,6 @@
 All entries are derived from the disk, so a node that crashed publishes them when it starts again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 The DHT only names addresses. A node there proves its key by TLS, and a repository by its owner's signed state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence

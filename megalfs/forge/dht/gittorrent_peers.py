@@ -1,13 +1,11 @@
 """The node's part of `gittorrent://`: it checks that a repository is public, finds peers, and keeps a mirror."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from megalfs.config import Settings
 from megalfs.engine.net.tasks import Tasks, repeat
 from megalfs.engine.store.repo_db import now_s
 from megalfs.errors import MegalfsError, NotAuthorisedError, PolicyError, TemporaryError
@@ -19,10 +17,7 @@ from megalfs.forge.dht.mirrors import Mirrors
 from megalfs.forge.dht.public_check import PublicRepo, check_public
 from megalfs.forge.repos.core.repoid import RepoId
 from megalfs.forge.repos.pipes import Pipe
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.syntax.node_key import NodeKey
+from megalfs.syntax.node_key import NodeKey
 
 log = logging.getLogger(__name__)
 

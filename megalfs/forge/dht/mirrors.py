@@ -4,8 +4,6 @@ Mirrors are directories, not rows of the table of repositories, so they are neve
 its URL, whose modification time is that of the last fetch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Questions to a git server without any login: whether it shows a repository to everyone, and which commits it has."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import re

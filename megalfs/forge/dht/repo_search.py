@@ -1,7 +1,5 @@
 """`megalfs repo find` in the node: the owner, forks and copies of a repository, from gossip and the DHT."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The remote helper without a running node: it dials the peer itself and splices git to the stream."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets
@@ -9,8 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from megalfs.config import Settings
 from megalfs.engine.net import reach, socks
 from megalfs.engine.net.event_loop import run_loop
 from megalfs.engine.net.peer.dial import open_stream
@@ -23,10 +21,7 @@ from megalfs.forge.repos.invitations import invited_subject
 from megalfs.forge.repos.pipes import LinkPipe, StreamPipe, splice
 from megalfs.forge.repos.table import Repos
 from megalfs.git.gitcmd import git_as_user
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.syntax.hostport import HostPort
+from megalfs.syntax.hostport import HostPort
 
 READ_BYTES = 1 << 20
 

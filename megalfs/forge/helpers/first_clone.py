@@ -5,8 +5,6 @@ before it answers `connect`. It creates temporary refs, which git sends as "have
 bundles that the owner's signed state names are used.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

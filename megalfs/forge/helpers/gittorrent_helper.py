@@ -4,8 +4,6 @@ An object's id proves its whole history, so a peer can only waste time. The user
 user's logins. A URL that names a key goes to `git-remote-p2p`.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import socket

@@ -1,7 +1,5 @@
 """The Unix socket on which a node answers its user's remote helpers; `helper_socket.py` is the node's side."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Callable, Mapping

@@ -10,8 +10,6 @@ The helper sets `bundles` for a new repository, whose history may come from the 
 Other services answer `megalfs repo find` and `git-remote-gittorrent`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

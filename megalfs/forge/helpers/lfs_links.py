@@ -16,8 +16,6 @@ The addresses are swarm addresses, so a clone's objects never travel on p2p link
 if the server cannot reach the client's port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

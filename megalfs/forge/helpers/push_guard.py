@@ -4,8 +4,6 @@ git does not record where a tag came from. So a cloned annotated tag counts as p
 seen it in a signed state.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -8,8 +8,6 @@ stdout carries the protocol, so messages go to stderr. stdin is read byte by byt
 after it belong to git's protocol.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

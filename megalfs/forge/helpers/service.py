@@ -4,8 +4,6 @@ Its port, the gossip, the board and the DHT start only once the root has a repos
 for them. Until then only git's helpers of this user can reach it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """A node for one command that needs the DHT while no node runs. It publishes nothing and keeps no copy."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

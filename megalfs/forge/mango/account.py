@@ -1,16 +1,14 @@
 """The user's Ethereum key, and the Ethereum node for each contract."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from megalfs import on_disk
+from megalfs.config import Settings
 from megalfs.engine.disk.files import write_atomic, write_new
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.store.root import Root
@@ -19,9 +17,6 @@ from megalfs.forge.mango.contract import MangoContract
 from megalfs.forge.mango.core.ethereum import address_of
 from megalfs.forge.mango.ethereum_rpc import EthereumNode
 from megalfs.syntax.text import decode_text
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
 
 SECRET_BYTES = 32
 

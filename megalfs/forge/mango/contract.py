@@ -1,20 +1,14 @@
 """The functions of mango.vy. Reading uses only those of the Mango specification, so it works with other contracts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from megalfs.errors import NotFoundError, PolicyError
 from megalfs.forge.mango.core.ethereum import decode_number, decode_string, encode_call, parse_address
 from megalfs.forge.mango.core.snapshots import StorageName
-from megalfs.forge.mango.ethereum_rpc import RevertedError
-
-if TYPE_CHECKING:
-    from megalfs.forge.mango.ethereum_rpc import EthereumNode
+from megalfs.forge.mango.ethereum_rpc import EthereumNode, RevertedError
 
 # The limits of mango.vy.
 PUSH_REFS_MAX = 32

@@ -1,7 +1,5 @@
 """Reads contracts and sends transactions through an Ethereum node. The private key never leaves this process."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence

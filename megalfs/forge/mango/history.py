@@ -4,8 +4,6 @@ Snapshots of version 1 have no refs, so `?snapshot=N` makes a branch such as `ti
 child.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Adds and reads files through the RPC API of the user's IPFS node (kubo). That node verifies blocks by their CIDs."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import re

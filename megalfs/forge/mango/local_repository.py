@@ -1,7 +1,5 @@
 """The repository in which git runs the helper: its objects, and packs into and out of it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import zlib

@@ -1,7 +1,5 @@
 """`git-remote-mango`: the conversation with git (gitremote-helpers(7)). stdout is git's, so messages go to stderr."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import sys

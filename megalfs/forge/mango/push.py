@@ -1,7 +1,5 @@
 """A push: checks, then the objects and a snapshot into storage, then one transaction for all refs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path

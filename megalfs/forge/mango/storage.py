@@ -1,7 +1,5 @@
 """The storage networks of mango: IPFS, and megalfs's own swarm."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Iterable, Sequence

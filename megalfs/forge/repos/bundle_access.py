@@ -4,8 +4,6 @@ A state or a patch can name any SHA-256, and forks can have equal bundles. So a 
 read, hide or delete a blob.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.paths import real_path

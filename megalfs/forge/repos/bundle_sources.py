@@ -1,7 +1,5 @@
 """Finds the peers that say they have a bundle, and fetches it: from the swarm first, then over links."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

@@ -8,8 +8,6 @@ Old histories may have bad time zones, zero-padded modes and missing spaces in a
 fsck` are refused.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable, Iterator, Sequence

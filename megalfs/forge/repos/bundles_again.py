@@ -3,8 +3,6 @@
 git keeps a bundle's pack nearly unchanged. This module keeps the header before the pack.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from pathlib import Path

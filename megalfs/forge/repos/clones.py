@@ -1,7 +1,5 @@
 """Work trees made from our copy of a repository, and brought up to date from it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from megalfs import on_disk

@@ -5,8 +5,6 @@ frame `did:repo:z...#7` for each repository, and with another at each new state.
 The caller then requests the signed states as usual, so a frame is only a hint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING

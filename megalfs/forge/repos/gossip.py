@@ -7,8 +7,6 @@ Others ignore a node's gossip about its addresses and copies while its clock is 
 behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

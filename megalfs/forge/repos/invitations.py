@@ -6,8 +6,6 @@ The client never sends the token. It sends a proof that is bound to its own key 
 useless to an eavesdropper, and to a node with a copy that is asked in place of the owner.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING

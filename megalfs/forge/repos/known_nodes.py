@@ -1,7 +1,5 @@
 """Nodes that this root has heard of: their addresses, the user's names for their keys, and their faults."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 from msgspec.structs import replace
 

@@ -4,20 +4,18 @@ Only objects reachable from the advertised refs are served, both here and to clo
 each set of refs. The list is one sorted string with 20 bytes per name (32 for SHA-256), so a million names take 20 MB.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs.engine.net import reach
 from megalfs.engine.net.peer.dial import open_stream
 from megalfs.engine.net.peer.stream import FRAME_BYTES_MAX, Stream
 from megalfs.engine.net.threads import Turns, for_asker
+from megalfs.engine.store.root import Root
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
@@ -30,12 +28,9 @@ from megalfs.forge.repos.bundles import has_objects, kinds_of, reachable_objects
 from megalfs.forge.repos.core.refs import SHA1_BYTES, object_format, object_name, parse_commit
 from megalfs.forge.repos.core.repoid import RepoUrl
 from megalfs.forge.repos.shared import check_present, shown_tips
+from megalfs.forge.repos.table import Repo, Repos
 from megalfs.git.gitcmd import run_git
-
-if TYPE_CHECKING:
-    from megalfs.engine.store.root import Root
-    from megalfs.forge.repos.table import Repo, Repos
-    from megalfs.syntax.node_key import NodeKey
+from megalfs.syntax.node_key import NodeKey
 
 OBJECT_BYTES_MAX = 1 << 30
 LISTS_MAX = 16  # repositories whose objects are listed in memory

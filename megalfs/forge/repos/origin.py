@@ -1,22 +1,16 @@
 """Finds the shared repository of a work tree: its `origin`, or else the work tree's own repository."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from megalfs.errors import NotFoundError, StoreError, UsageError
 from megalfs.forge.repos.core.repoid import SCHEMES, RepoId, RepoUrl
 from megalfs.forge.repos.shared import root_commit
-from megalfs.forge.repos.table import Repo
+from megalfs.forge.repos.table import Repo, Repos
 from megalfs.git.gitcmd import git_as_user
-
-if TYPE_CHECKING:
-    from megalfs.forge.repos.table import Repos
 
 
 class CurrentRepo(Struct, frozen=True):

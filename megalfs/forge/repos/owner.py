@@ -12,8 +12,6 @@ ref again, such as after a forced push. An unreadable reftable stops the announc
 copies' refs itself.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from pathlib import Path

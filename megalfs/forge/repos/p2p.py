@@ -4,8 +4,6 @@ It does not depend on git. A higher layer registers its services (`git-upload-pa
 a key. The key's addresses come from the caller, from gossip, or from the bootstrap nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

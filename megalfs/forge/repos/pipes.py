@@ -1,7 +1,5 @@
 """Pipes between git and a peer: one interface for a subprocess, a local socket and a link's stream."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

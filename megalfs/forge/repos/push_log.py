@@ -3,8 +3,6 @@
 2026-11-26T13:00:00Z did:repo:z... refs/heads/main <old> <new> did:key:z...[ signed by did:key:z...]
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from datetime import UTC, datetime

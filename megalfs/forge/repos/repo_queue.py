@@ -1,7 +1,5 @@
 """A work queue of changed repositories, which are processed one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ hooks. They report the link's authenticated key to the client and to the log. Wi
 the key that signed the list of changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging

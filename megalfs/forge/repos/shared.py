@@ -1,7 +1,5 @@
 """Shares local repositories, and reads their current refs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -4,8 +4,6 @@
 over links.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -13,7 +11,6 @@ import zlib
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -25,11 +22,9 @@ from megalfs.forge.repos.core.repoid import RepoId, parse_repo_name
 from megalfs.forge.repos.objects import SharedObjects
 from megalfs.forge.repos.server import GitServing, serving_settings
 from megalfs.forge.repos.shared import place_to_clone, shown_tips
+from megalfs.forge.repos.table import Repo, Repos
 from megalfs.forge.repos.wants import only_shown
 from megalfs.git.gitcmd import end_git, start_git
-
-if TYPE_CHECKING:
-    from megalfs.forge.repos.table import Repo, Repos
 
 PAGE_MAX = 50_000
 PAGE_DEFAULT = 10_000

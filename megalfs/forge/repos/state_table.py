@@ -1,7 +1,5 @@
 """The signed states of repositories. They protect from rollbacks: an older state than the newest here is refused."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from megalfs.engine.store.repo_db import RepoDb

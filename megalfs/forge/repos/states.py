@@ -3,8 +3,6 @@
 If a peer sends a forged state, or one older than a known state, the fault is recorded under its key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -6,8 +6,6 @@
 core/sync.py makes the decisions. This module carries them out, one repository at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shlex

@@ -3,8 +3,6 @@
 Access rules are in `access.py`, signed states in `states.py`, and nodes in `known_nodes.py`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

@@ -9,8 +9,6 @@ SHA-256 of the complete bundle verifies them. The file has a single writer: its 
 one task at a time fetches a repository's bundles.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -9,8 +9,6 @@ commit ids, which cannot be guessed. But an attacker could guess the id of a fil
 the guess.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 

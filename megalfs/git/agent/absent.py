@@ -9,8 +9,6 @@ process sees a missing object, even after a crash. git-lfs never reads the file:
 node then asks the server.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -4,8 +4,6 @@ The node lacks the user's environment and terminal, so our agent starts them, as
 describes the protocol under "Adding Custom Transfer Agents to LFS".
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

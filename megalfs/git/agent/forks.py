@@ -5,8 +5,6 @@ standard streams there, with the messages that it has read. It gets one byte bef
 the fork closes the connection. Without that byte it starts an agent itself.
 """
 
-from __future__ import annotations
-
 import _socket
 import os
 import select

@@ -1,7 +1,5 @@
 """The agent's connection to its node. It uses the C module behind `socket`, which is faster to import."""
 
-from __future__ import annotations
-
 import _socket
 import select
 

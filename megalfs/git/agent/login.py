@@ -4,14 +4,9 @@ The node lacks the user's terminal, `GIT_ASKPASS`, ssh agent and repository sett
 login for the node. Like the rest of the agent, this module imports little of the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
-
-TYPE_CHECKING = False  # `typing` costs 8 ms
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from collections.abc import Sequence
 
 
 def log_in(

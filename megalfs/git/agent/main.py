@@ -4,8 +4,6 @@ Messages for the user go into `complete.error.message`, the only agent output th
 push, a prune or a login needs are imported where they are used.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Finds the root and its node, and starts that node if none runs."""
 
-from __future__ import annotations
-
 import _socket
 import os
 import sys

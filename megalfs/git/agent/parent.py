@@ -1,7 +1,5 @@
 """The git-lfs process that has started this agent."""
 
-from __future__ import annotations
-
 import os
 
 from megalfs.engine.disk.machine import read_text, start_time

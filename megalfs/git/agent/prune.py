@@ -1,7 +1,5 @@
 """Finds the objects that `git lfs prune` is about to remove, so that the node can verify them."""
 
-from __future__ import annotations
-
 import os
 
 from megalfs.git.agent.repository import git

@@ -9,8 +9,6 @@ A server that answers the check of locks with 404 or 501 has no locks, and the p
 the push. A 404 also stops it if the forge redirects the repository, as after a rename.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from megalfs.git.lfs import server_url

@@ -1,7 +1,5 @@
 """What the node must know of the repository in which git-lfs runs."""
 
-from __future__ import annotations
-
 import os
 
 from megalfs.git import lfs_settings

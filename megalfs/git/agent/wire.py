@@ -4,8 +4,6 @@ stdout carries the protocol to git-lfs. The agent first moves that descriptor, s
 It uses the C module behind `json`, because `json` imports `re` and `enum`, which take longer than everything else.
 """
 
-from __future__ import annotations
-
 import _json
 import os
 import select

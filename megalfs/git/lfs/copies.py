@@ -5,8 +5,6 @@ branch tips. It pulls the missing objects as it would for a git-lfs agent, and t
 the tips no longer reference, so a copy has only one version of the large files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Checks of `megalfs doctor` for setups in which git-lfs fails, or reports only `EOF`."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator
@@ -9,25 +7,23 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 from urllib.parse import urlsplit
 
 from msgspec import Struct
 
 from megalfs import on_disk
+from megalfs.config import Settings
 from megalfs.engine.net import socks
 from megalfs.engine.net.extras import add_packages
 from megalfs.errors import MegalfsError
 from megalfs.git.gitcmd import parse_git_version
+from megalfs.git.lfs.lookup import LfsServers
 from megalfs.git.lfs.server_url import plain_url, spelled_in
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, is_complete, is_current, stub_path
 from megalfs.git.lfs.worktree.worktree import WorkTree
 from megalfs.redact import without_secrets
 from megalfs.syntax.urls import S3_SCHEME
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.git.lfs.lookup import LfsServers
 
 CONNECT_S_MAX = 2.0
 CONNECTIONS_MAX = 16

@@ -5,8 +5,6 @@ to a request without the user's logins, headers, cookies and certificate. Each r
 of all their objects follow when a repository turns private or public. Servers that do not answer change nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """The user on whose behalf LFS requests are made. That user's git settings for hosts apply to each request."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Stops an idle node that git started, since no other process supervises it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

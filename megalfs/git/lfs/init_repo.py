@@ -1,7 +1,5 @@
 """`megalfs lfs init-repo`: commits the two files that lead a fresh clone to its objects."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

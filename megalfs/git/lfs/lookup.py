@@ -4,19 +4,18 @@
 name a link-local address. It may name LFS servers, since git-lfs itself would ask a server that a repository names.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from msgspec import Struct
 
+from megalfs.config import Settings
 from megalfs.engine.net import reach
 from megalfs.engine.protocol.endpoints import endpoint_fault, is_loopback
 from megalfs.errors import ConfigError, MegalfsError, UsageError
@@ -28,11 +27,6 @@ from megalfs.syntax.node_key import NodeKey
 from megalfs.syntax.sources import Sources
 from megalfs.syntax.toml import parse_toml
 from megalfs.syntax.urls import S3_SCHEME, parse_http_url, parse_s3_url
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from megalfs.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """Moves objects between the node's store and git-lfs's storage by links, so no byte is stored twice."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import functools

@@ -4,39 +4,32 @@ Those releases did not record where an object came from. But a pulled file has i
 server of each clone that used the agent. A push gives a closed object the readers of its repository again.
 """
 
-from __future__ import annotations
-
 import logging
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from megalfs import on_disk
+from megalfs.config import Settings
 from megalfs.engine.disk.mounts import hangs
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.paths import entries
 from megalfs.engine.disk.syncs import sync_noted
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.index import Place
 from megalfs.engine.store.published_paths import published_paths
 from megalfs.engine.store.reasons import PUBLIC
 from megalfs.engine.store.upgrade import UNCHECKED_LFS
 from megalfs.errors import MegalfsError
 from megalfs.git.lfs.forges import OF_UNKNOWN_FORGE
 from megalfs.git.lfs.lookup import NOBODY
-from megalfs.git.lfs.objects import PUSHED, object_path
+from megalfs.git.lfs.objects import PUSHED, Objects, object_path
 from megalfs.git.lfs.trackers import FILE, NEWS_FILE
 from megalfs.git.lfs_settings import CLONES
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from megalfs.config import Settings
-    from megalfs.engine.formats.ids import Oid
-    from megalfs.engine.store.blobs import Store
-    from megalfs.engine.store.index import Place
-    from megalfs.git.lfs.objects import Objects
 
 log = logging.getLogger(__name__)
 

@@ -1,17 +1,12 @@
 """The pointers of git-lfs in the trees of a repository, read by git itself."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.pointer import POINTER_BYTES_MAX, Pointer
 from megalfs.git.gitcmd import run_git
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
 BLOBS_AT_ONCE = 10_000  # each is smaller than 1 KiB
 _NAMED = re.compile(rb"oid sha256:([0-9a-f]{64})")  # git-lfs also reads non-canonical pointers

@@ -11,8 +11,6 @@ at the same time do not count each other's copies. `git lfs fetch --prune` verif
 `lfs.pruneverifyremotealways` is set, and the fetch then fails with that check.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ One stream to the remote carries the requests for all objects of a clone, one af
 request and closes when idle. The server is in forge/helpers/lfs_links.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

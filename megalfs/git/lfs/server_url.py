@@ -10,8 +10,6 @@ server. Its own `.lfsconfig` outranks them, as with plain git-lfs. Older commits
 remote's default branch. After a rename, transfers follow the redirect, and locks follow after the next transfer.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING

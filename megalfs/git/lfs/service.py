@@ -14,8 +14,6 @@ file is watched. Files a person published are never hard-linked into a git store
 The entry points add this service to a node by passing it to `node.api.run_node`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence

@@ -11,8 +11,6 @@ For an older git, git-lfs's own hook is extended at the first transfer or by `lf
 symlink or in `core.hooksPath`. `doctor` reports a missing hook if `.gitattributes` has `lockable` files.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

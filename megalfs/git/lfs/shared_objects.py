@@ -4,8 +4,6 @@
 stays in git-lfs's storage, and enters the node's store when a peer first asks for its oid.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import threading

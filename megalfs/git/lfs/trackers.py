@@ -3,8 +3,6 @@
 Each tracker learns of its repository's objects, however they got here, and of no other local blob.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

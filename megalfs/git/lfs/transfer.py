@@ -1,18 +1,17 @@
 """An agent's request to download or upload one object. The node parses it once, on arrival."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 from urllib.parse import unquote, urlsplit
 
 import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from megalfs.config import Settings
 from megalfs.engine.formats.ids import Oid
 from megalfs.errors import UsageError
 from megalfs.git.lfs.git_user import GitUser, git_user
@@ -29,9 +28,6 @@ from megalfs.git.lfs.server_url import (
 )
 from megalfs.git.lfs_settings import LfsSettings
 from megalfs.syntax.hostport import HostPort
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
 
 # Our LFS server lists the holders of an object in this header of an action. Other servers do not send it.
 PEERS_HEADER = "Megalfs-Peers"

@@ -1,7 +1,5 @@
 """What a node tells its trackers about the Hub's models on its disk."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -18,8 +18,6 @@ Limits:
   the earlier commit. Name the commit.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
@@ -28,7 +26,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import msgspec
 from msgspec import Struct
@@ -45,10 +43,15 @@ from megalfs.engine.disk.target import make_parent
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.pathrules import path_fault
 from megalfs.errors import MegalfsError
-from megalfs.hub.core.values import MASK, CachedCommit, HfFile, is_commit, is_provisional, may_be_git_sha256
-
-if TYPE_CHECKING:
-    from megalfs.hub.core.values import HfRepo
+from megalfs.hub.core.values import (
+    MASK,
+    CachedCommit,
+    HfFile,
+    HfRepo,
+    is_commit,
+    is_provisional,
+    may_be_git_sha256,
+)
 
 LOCAL_TREES = ".cache/huggingface/trees"  # in a directory that `hf download --local-dir` filled
 TREE_VERSION = 1  # `format_version` of huggingface_hub/_tree_cache.py

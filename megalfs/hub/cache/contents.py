@@ -4,8 +4,6 @@ In a cache, the ETag comes from the commit's stored list, or else from the name 
 comes from the notes of the Hub's clients or of `megalfs pull`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -7,8 +7,6 @@ A note is an empty directory. Making one needs no lock, and git and tools that c
 before the file, so the note survives a kill. It counts only while the file has the noted bytes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -10,8 +10,6 @@ model that the user has loaded through a node or named in a command.
 files, unless there are none. The caches in other libraries' variables are not searched for `--local-dir` downloads.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

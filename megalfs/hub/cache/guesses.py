@@ -8,8 +8,6 @@ Guesses cover files of at least 1 MiB, also those of old llama.cpp and of `--loc
 it is hashed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable

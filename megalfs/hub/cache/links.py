@@ -4,18 +4,13 @@ A blob and its links must be removed together. `hf cache ls` and `hf cache rm` s
 broken link, and do not count a blob that has no link.
 """
 
-from __future__ import annotations
-
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megalfs import on_disk
 from megalfs.engine.disk.paths import real_path
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 def links_to(blob: Path, folder: Path) -> Iterator[Path]:

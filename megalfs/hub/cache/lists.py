@@ -4,8 +4,6 @@ The cache cannot say that, since it may have an older commit. The lists are in t
 directory, git and tools that copy files would take them along.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import TYPE_CHECKING

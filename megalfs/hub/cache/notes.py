@@ -6,8 +6,6 @@
 Earlier clients leave no notes. Later ones ignore those of 0.23, so a file may have two.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

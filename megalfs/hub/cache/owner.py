@@ -1,7 +1,5 @@
 """Tells the engine about the files of the Hub's clients: the `ForeignOwner` of `engine/store/foreign.py`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.hub.cache import contents, found, links, unsynced

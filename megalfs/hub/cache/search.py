@@ -6,8 +6,6 @@ Below the first level, the search skips hidden directories and those with over 1
 after 10,000 entries.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -9,8 +9,6 @@ The mark has the download's modification time. A file with another time is a cli
 Neither the client's own copies nor the small files of a repository that has many are checked after a power cut.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import suppress

@@ -7,8 +7,6 @@ counts as continued, for at most a minute, while its requests are all different 
 answer about a commit is reused for ten minutes. Answers outlast a change of `hub_upstream`.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 TOGETHER_S = 1.0

@@ -19,8 +19,6 @@ index does not list. Of two indexes, the first counts; `--exclude 'consolidated*
 transformers.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -5,8 +5,6 @@ a text encoder or a projection is a `.pth` file. Leaving out such a part breaks 
 costs space. So a file counts as a copy only if it has a name that a known exporter writes.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Tells whether an id, a cache's folder or a request belongs to one of the owners in `hub_owners`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from itertools import dropwhile

@@ -1,7 +1,5 @@
 """Turns the browser's URL of a model, a folder or a file on the Hub into its `hf://` target."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import quote, unquote
 

@@ -3,8 +3,6 @@
 A target spells the tag as the pattern `gguf=Q4_K_M`, since a kept name has no colon.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

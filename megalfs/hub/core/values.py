@@ -4,8 +4,6 @@ The Hub names a large file by the SHA-256 of its bytes, which is our oid, and a 
 the file's ETag, and the name of its blob in the clients' cache.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter

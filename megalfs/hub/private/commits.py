@@ -4,8 +4,6 @@ A commit that leaves a model incomplete, or a series half rewritten, is publishe
 commit builds on it, and withdraws it once the model is whole.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Resolves the id and the revision of a model to a version of a published name, and reads its list of files."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import ExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The call with which `cluster status` learns the owners that a member has reserved."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec import Struct

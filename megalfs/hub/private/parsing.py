@@ -3,8 +3,6 @@
 A xorb is a run of compressed chunks. A shard says which chunks of which xorbs make up each file.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Annotated, NamedTuple

@@ -1,7 +1,5 @@
 """Answers the Hub's clients about the cluster's models: revisions, lists of files, refs, and the files."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 import time

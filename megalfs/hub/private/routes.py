@@ -1,19 +1,18 @@
 """Takes each request about a reserved owner away from the proxy, checks who sent it, and chooses its handler."""
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from megalfs.config import Settings
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.node.http.callers import may_steer, uid_of
 from megalfs.engine.node.http.guard import read_token_file
 from megalfs.engine.node.http.signs_of_life import signs_of_life
+from megalfs.engine.store.blobs import Store
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, TemporaryError
 from megalfs.hub.core.owners import TOKEN_PREFIX, names_reserved
 from megalfs.hub.core.values import HfRepo
@@ -22,10 +21,6 @@ from megalfs.hub.private.reading import Reads, is_kept_for_all
 from megalfs.hub.private.uploads import CREATE_PATH, SESSIONS_PATH, Uploads
 from megalfs.hub.proxy import ollama
 from megalfs.hub.proxy.refusals import refusal, status_for
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.engine.store.blobs import Store
 
 _REPO = r"(?P<repo>[^/]+/[^/]+)"
 _READS = {

@@ -3,24 +3,19 @@
 A Xet client refers to chunks that it has sent to the same URL before. So each session has its own URL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets
 import shutil
 from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from megalfs import on_disk
 from megalfs.engine.disk.files import nonce
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.errors import UsageError
 from megalfs.hub.private.parsing import Chunk, Term, chunks_of, unpacked
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 IDLE_S = 900.0
 WRITE_BYTES = 1 << 20

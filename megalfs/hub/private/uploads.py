@@ -1,18 +1,16 @@
 """Answers the requests of `hf upload`, `upload_folder` and `push_to_hub`, by Xet or by LFS."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
 import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 from msgspec import Struct
 
+from megalfs.config import Settings
 from megalfs.engine.disk.files import nonce
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.tasks import Tasks, repeat
@@ -22,6 +20,7 @@ from megalfs.engine.protocol.pathrules import escape_for_terminal, paths_fault
 from megalfs.engine.protocol.remarks import MESSAGE_CHARS_MAX, parse_message
 from megalfs.engine.protocol.revisions import split_revision, waiting_name
 from megalfs.engine.publish.unpublishing import forget_files
+from megalfs.engine.store.blobs import Store
 from megalfs.errors import NotFoundError, TemporaryError, UsageError
 from megalfs.hub.core.owners import is_reserved
 from megalfs.hub.core.values import HfRepo
@@ -30,10 +29,6 @@ from megalfs.hub.private.models import COMMIT_DIGITS, EMPTY, MAIN, Model, Models
 from megalfs.hub.private.parsing import FILE_BYTES_MAX, Line, Sha256, Size, commit_line, decoded, shard_files
 from megalfs.hub.private.sessions import IDLE_S, Session, Sessions
 from megalfs.hub.proxy.refusals import refusal
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.engine.store.blobs import Store
 
 CREATE_PATH = "/api/repos/create"
 SESSIONS_PATH = "/api/uploads/"

@@ -1,9 +1,7 @@
 """Asks the Hub whether a client may read a file of a gated or private repository, and remembers the answer."""
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.errors import TemporaryError
@@ -12,10 +10,6 @@ from megalfs.hub.client import HubClosedError, HubLimitError, HubRefusalError
 from megalfs.hub.core.values import HfRepo
 from megalfs.hub.others import Others
 from megalfs.hub.wanted import WantedFile
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 ADMITTED_S = 600.0  # before a token is shown to the Hub again
 

@@ -1,7 +1,5 @@
 """Answers the Hub's API, from the Hub or from the answers that stand in for it. It never writes to the Hub."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 A file has two names: a blob that is named by its hash, and a symlink in the snapshot of each commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -1,32 +1,25 @@
 """Says who may use the Hub's routes, and shows each client the Hub with its own token and its own cache."""
 
-from __future__ import annotations
-
 import os
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address, ip_network
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from megalfs.config import Settings
 from megalfs.engine.node.http.callers import is_from_here, may_steer, uid_of
 from megalfs.engine.node.http.requests import route_of
 from megalfs.errors import MegalfsError
 from megalfs.hub.answers import HubAnswers, KnownHub
 from megalfs.hub.cache.cache import HfCache
+from megalfs.hub.cache.found import FoundModels
 from megalfs.hub.core.branch_loads import Asking
 from megalfs.hub.core.owners import TOKEN_PREFIX
 from megalfs.hub.core.values import CachedCommit, HfRepo, best_of, is_provisional, merged
 from megalfs.hub.others import Others
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from megalfs.config import Settings
-    from megalfs.hub.cache.found import FoundModels
-
 
 _PATHS = ("/api/", "/reconstruction", "/v1/reconstructions/", "/v2/", "/oauth/", "/papers/")
 

@@ -4,8 +4,6 @@ By then, a client that shares the node's cache has written its own copy there. T
 It writes only the files that are still missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -16,8 +16,6 @@ read it from the Hub for this machine, or if a program reads only parts. A neigh
 away gets 8 s, and is then skipped for 10 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

@@ -8,8 +8,6 @@ the proof is late                     so is the end of the file
 the download has just stalled         a new response waits until it can go on for a while
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

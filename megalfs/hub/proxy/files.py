@@ -10,8 +10,6 @@ The clients' cache is the store: a file is downloaded to where clients look for 
 `cached.py` gives files their names in that cache.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -3,8 +3,6 @@
 The files of buckets and Xet V2 repositories have no SHA-256, so clients fetch them from the Hub's storage themselves.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ Bytes come from this disk, from other nodes, and from the Hub once for all of th
 This file joins the parts, and gives each route its handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ If that pull ends without the file, the node starts its own download. The bytes 
 then compared with that download, before a client gets the last byte.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

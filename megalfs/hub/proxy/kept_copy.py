@@ -13,20 +13,15 @@ Limits:
   wrong. Delete the client's unfinished file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from megalfs import on_disk
 from megalfs.engine.disk.renames import exchange
 from megalfs.hub.cache.found import KEPT_SUFFIX
 from megalfs.hub.cache.links import links_to
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SETTLE_S = 20.0  # a client renames its copy into the cache within this time
 FREE_S = 2.0  # the longest time without a file at the blob's name

@@ -6,24 +6,17 @@ should not wait for all of them. So a long list is read in the background, and a
 A long list has 3,000 files or more. `pull` and the Python functions wait for it, even for one file.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import OrderedDict
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from megalfs.errors import MegalfsError
-from megalfs.hub.client import HubAbsentError
-from megalfs.hub.core.values import is_provisional
+from megalfs.hub.cache.found import FoundModels
+from megalfs.hub.client import Hub, HubAbsentError
+from megalfs.hub.core.values import Commit, HfFile, HfRepo, is_provisional
 from megalfs.hub.proxy.unlisted import file_in
 from megalfs.hub.proxy.xet import HTTP_BYTES_MAX
-
-if TYPE_CHECKING:
-    from megalfs.hub.cache.found import FoundModels
-    from megalfs.hub.client import Hub
-    from megalfs.hub.core.values import Commit, HfFile, HfRepo
 
 LISTS_MAX = 64
 LONG_FILES_MIN = 3000

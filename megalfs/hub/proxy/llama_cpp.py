@@ -1,16 +1,10 @@
 """Finds the file that llama.cpp's `-hf org/model:Q4_K_M` means."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from megalfs.errors import NotFoundError
-from megalfs.hub.core.values import is_provisional
-
-if TYPE_CHECKING:
-    from megalfs.hub.core.values import HfFile
+from megalfs.hub.core.values import HfFile, is_provisional
 
 # Tried when no tag is given, in the order of llama.cpp's common/arg.cpp.
 PREFERRED = ("Q4_K_M", "Q4_0")

@@ -3,8 +3,6 @@
 A client that has a whole model asks the node for little more than its newest commit. That request counts as loading.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ The Hub makes the manifest and its small blobs, such as the template, and the no
 of the repository leads to that file's URL, so it comes from the swarm.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import TYPE_CHECKING
 from urllib.parse import quote

@@ -4,8 +4,6 @@ The bytes are fetched with the client's own token and hashed on their way. The l
 right. Hash states are kept between requests, since clients resume downloads and Xet clients fetch a file in ranges.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -9,8 +9,6 @@ A parallel downloader joins its ranges to a file, and repeats only those that fa
 A file that is read with one request is stored, and so is one whose parts no source sends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,21 +1,14 @@
 """Reports errors in the Hub's format, with the statuses that make its clients do the right thing."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from aiohttp import web
 
+from megalfs.engine.net.web.http import Reply
 from megalfs.engine.node.http.requests import status_of
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.errors import MegalfsError, NotAuthorisedError, SpaceError, TemporaryError
 from megalfs.hub.client import AWAY
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from megalfs.engine.net.web.http import Reply
-
 
 BRIEFLY_AWAY = 502  # clients retry it for 23 s, but not `AWAY`. Old clients use their cache only afterwards
 _FORWARDED_HEADERS = frozenset(

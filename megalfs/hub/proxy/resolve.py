@@ -1,7 +1,5 @@
 """Answers `/{repo}/resolve/{revision}/{path}`: finds the file, checks access, and sets the Hub's headers."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import TYPE_CHECKING

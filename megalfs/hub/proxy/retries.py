@@ -1,7 +1,5 @@
 """Makes a client's request outlast an outage of the Hub for as long as the client would without a node."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

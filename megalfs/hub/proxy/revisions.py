@@ -1,7 +1,5 @@
 """Finds the commit and the list of files that a client's request for a file means."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

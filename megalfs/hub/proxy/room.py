@@ -15,8 +15,6 @@ With a full root, a node cannot share cached files that it has not hashed. It ca
 full root that it has never used.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -11,8 +11,6 @@ Limits:
   of the node, and fails with 409 after wrong bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncGenerator, AsyncIterator

@@ -5,8 +5,6 @@ In a repository of 100 files or more, that includes LFS files below 4 MiB, which
 memory.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 Without symlinks, the blob moves there. Clients would otherwise copy it, and `hf cache ls` would not count it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ node cuts the connection, and those clients start the file anew. They may return
 the disk. Other clients may keep the bytes that they have, so they wait until the file is proven.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -3,8 +3,6 @@
 Clients get the bytes of its `Download` as they arrive, and the last byte once the SHA-256 is right.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ If the ETag is a SHA-256, the node verifies it. A single file that `pull` stores
 is pulled with the API.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import closing, suppress
 

@@ -6,8 +6,6 @@ split works. This module splits a file into units of `UNIT_BYTES`, and gives eac
 uncompressed chunks of equal length.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
@@ -15,13 +13,13 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from aiohttp import web
 from msgspec.structs import replace
 
 from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.hub.client import Hub
@@ -32,9 +30,6 @@ from megalfs.hub.proxy.forwarding import forward
 from megalfs.hub.proxy.unlisted import OF_THE_DISK
 from megalfs.hub.proxy.xet_grants import Grants, Scope, look_up
 from megalfs.hub.wanted import WantedFile
-
-if TYPE_CHECKING:
-    from megalfs.engine.protocol.signing import SigningKey
 
 HTTP_BYTES_MAX = 50_000_000_000  # clients refuse larger files over plain HTTP
 CHUNK_BYTES = 64 << 10  # clients refuse chunks of more than 128 KiB

@@ -4,13 +4,10 @@ A client does not ask for a new token after a refusal, and its download may take
 restart of the node. It carries the client's request and Hub token, encrypted with a key that only this node has.
 """
 
-from __future__ import annotations
-
 import math
 from base64 import urlsafe_b64encode
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 from aiohttp import web
@@ -19,12 +16,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.protocol.signing import SigningKey
 from megalfs.hub.client import Hub, HubStatusError
 from megalfs.hub.core.values import MASK, Commit, HfFile, HfRepo
 from megalfs.hub.proxy.unlisted import OF_THE_DISK, describe
-
-if TYPE_CHECKING:
-    from megalfs.engine.protocol.signing import SigningKey
 
 VALID_S = 7 * 86400  # clients keep the URLs of a file until it is whole
 GRANTS_MAX = 1024  # in memory; the files of others are listed again

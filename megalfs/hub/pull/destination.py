@@ -3,8 +3,6 @@
 There are three: the cache of the Hub's clients, a directory, and a single file.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ The new file's header names the original, so a repeated command recognises a fin
 order, so an interrupted command can resume.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

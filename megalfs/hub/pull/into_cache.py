@@ -3,8 +3,6 @@
 Files that are in the cache already stay untouched, also behind symlinks.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 With `--layers` or `--experts`, the directory gets parts of the weights in place of the files that hold them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from functools import partial

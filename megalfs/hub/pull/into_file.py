@@ -1,7 +1,5 @@
 """Places one file of the Hub at a name of the user's choice: `pull hf://org/model/a/b.gguf -o c.gguf`."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path, PurePosixPath

@@ -1,7 +1,5 @@
 """Asks the Hub for a command or a Python function, and waits for it as long as the Hub's clients do."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Self

@@ -13,8 +13,6 @@ Limits:
   killed task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING

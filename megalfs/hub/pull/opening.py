@@ -1,25 +1,20 @@
 """Opens the weights of a Hub model for `safe_open`, which reads single tensors and pulls no file."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
 
+from megalfs.config import Settings
 from megalfs.engine.api import root_key
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.node.node import PeerNode
+from megalfs.engine.pull.options import PullOptions
+from megalfs.engine.store.blobs import Store
 from megalfs.errors import NotFoundError
 from megalfs.hub.core.model_files import WEIGHTS, named, other_parts
 from megalfs.hub.core.values import is_shard, may_lack_data
 from megalfs.hub.others import Others, found_models
 from megalfs.hub.pull.lookup import HfLookup
+from megalfs.hub.pull.target import HfAccess, HfTarget
 from megalfs.hub.pull.weights import HfWeights
-
-if TYPE_CHECKING:
-    from megalfs.config import Settings
-    from megalfs.engine.pull.options import PullOptions
-    from megalfs.engine.store.blobs import Store
-    from megalfs.hub.pull.target import HfAccess, HfTarget
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """Decides who may read the files of a pulled model, and records the small ones with those reasons."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import TYPE_CHECKING
 

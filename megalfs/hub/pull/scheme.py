@@ -1,7 +1,5 @@
 """Adds `hf://` to a pull: the `Scheme` of `engine/pull/options.py`."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path

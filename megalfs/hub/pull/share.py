@@ -3,8 +3,6 @@
 It reads the headers of all shards, and then only the chosen tensors.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Says what the Hub has for one `hf://` target: its list of files, the URLs of large ones, the bytes of small ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

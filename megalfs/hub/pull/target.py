@@ -6,8 +6,6 @@ hf://org/model:Q4_K_M                 the GGUF files that llama.cpp would load
 hf://datasets/org/name                a dataset; `spaces/` is a space, `kernels/` a kernel
 """
 
-from __future__ import annotations
-
 import glob
 import logging
 import re

@@ -5,8 +5,6 @@ with the most weights is opened. If several files hold a tensor, the one with th
 warn. `metadata()` returns `{}` where safetensors returns `None`.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import math

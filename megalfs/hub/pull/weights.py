@@ -1,7 +1,5 @@
 """Opens the weights of a Hub model for partial reads: first the headers, then any tensor."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Finds the oids of large files in Xet V2, for which the Hub lists only a Xet hash. They stay in the cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

@@ -10,8 +10,6 @@ channel is published, and the version of `llama` otherwise. Programs find either
 or digits are *fixed*: such a name has only its own path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """What `follow` and `Publisher` ask their node. A subscription is a lease, so a killed program leaves none."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

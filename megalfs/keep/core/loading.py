@@ -5,8 +5,6 @@ for `keep_load_wait`. `SETTLE_S` is enough once all weights of each opened suffi
 A small file that is opened again counts once, since a health check may poll it for ever.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from math import inf

@@ -1,7 +1,5 @@
 """Finds the names that the operator's orders make one machine keep."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 

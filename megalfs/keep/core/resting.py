@@ -1,7 +1,5 @@
 """Decides which published names need no lookup. A name *rests* from a good lookup until it changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Set
 
 from megalfs.keep.core.keep import without_channel

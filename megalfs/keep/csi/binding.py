@@ -1,7 +1,5 @@
 """Bind mounts of kept versions. Python's library has no call for them."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -3,8 +3,6 @@
 The numbers are those of `csi.proto` (CSI 1.x), and of the kubelet's `pluginregistration/v1/api.proto`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pool, message_factory

@@ -5,8 +5,6 @@ A rule for a published name also allows each `NAME@REV`.
 {"serving": ["llama-*", "hf://openai-community/*"], "team-*": ["embedder"]}
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import product

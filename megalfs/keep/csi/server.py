@@ -1,7 +1,5 @@
 """Answers the kubelet over gRPC. One socket serves both the registration and CSI, so the plugin needs no sidecar."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ The subscription has no expiry only while the volume is mounted. Before and afte
 So a pod that is made again finds its model, and a volume that the kubelet forgets leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -4,8 +4,6 @@ The dealing depends only on names, sizes and the number of ranks. So each tensor
 step, and is on the same machine as its base. In a **round**, every rank gathers one of its tensors.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Mapping, Sequence

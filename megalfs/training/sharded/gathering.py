@@ -1,7 +1,5 @@
 """Brings the parts of each tensor to the rank that writes it. They travel as bytes, so every type works."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ Every message has one receiver: in a collective, a rank that is gone would leave
 """
 # ruff: noqa: TID251 - gloo takes its interface only from the environment
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ The ranks of one root write into one directory, and the lowest of them, its **le
 an ordinary snapshot. Its tree is that of the whole version, although the snapshot has only some of the files.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Pulls and their arbiter on a virtual clock, with lost messages and dying machines."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Where the copies of a save go, and how a directory's files are dealt to the ranks."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A version goes only when a rule or a person's word says so: with kills, rollbacks, pins, partitions and damage."""
 
-from __future__ import annotations
-
 import itertools
 import os
 

@@ -1,7 +1,5 @@
 """Chunks follow regions, and any split of the input gives the same ones."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

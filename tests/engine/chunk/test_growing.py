@@ -1,7 +1,5 @@
 """What a node concludes when a growing blob turns out to have wrong bytes."""
 
-from __future__ import annotations
-
 import pytest
 
 from megalfs.engine.chunk.growing import SIZE_MIN, Growing

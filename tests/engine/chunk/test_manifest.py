@@ -1,7 +1,5 @@
 """Manifests: one encoding, every count checked, nothing taken on trust."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

@@ -1,7 +1,5 @@
 """How a swarm cuts long chunks, and how a part of one is verified without the rest."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The proof by chaining states, against publishers that lie in every part of a manifest."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Trees: one encoding, only safe paths."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """A durable pull writes to the disk while its file arrives. That loses no error, and never holds the pull up."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tensors in `torch.save`, `.distcp` and ONNX files. The files are built after APPNOTE.TXT and onnx.proto."""
 
-from __future__ import annotations
-
 import io
 import random
 import zipfile

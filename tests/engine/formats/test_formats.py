@@ -1,7 +1,5 @@
 """safetensors headers, with the library itself as oracle, and the cuts that follow from a layout."""
 
-from __future__ import annotations
-
 import json
 import struct
 from typing import Any

@@ -1,7 +1,5 @@
 """GGUF headers, written by a small writer of our own from the specification."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass, field
 from typing import Any

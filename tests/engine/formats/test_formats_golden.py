@@ -4,8 +4,6 @@ A difference here means that published ids, signatures and links would no longer
 new version of the format instead of new vectors.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

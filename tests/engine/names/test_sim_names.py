@@ -1,7 +1,5 @@
 """All callers of the rule for names agree, with partitions and new members."""
 
-from __future__ import annotations
-
 import pytest
 from sim.name_world import NameWorld
 

@@ -1,7 +1,5 @@
 """Every HTTPS client trusts the authority that a tool's variable names, and reports a refused certificate as such."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import ssl

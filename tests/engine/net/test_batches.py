@@ -1,7 +1,5 @@
 """How a node answers a crowd."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

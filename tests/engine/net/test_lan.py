@@ -1,7 +1,5 @@
 """Nodes of one LAN find each other; here the LAN is the loopback interface, which carries multicast too."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """No thread waits for its own pool: each kind of work finishes even if every pool has one thread."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Only the user can point megalfs at local services or at cloud metadata addresses."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The one policy for failed requests, and the one helper for periodic work."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

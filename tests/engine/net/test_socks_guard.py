@@ -1,7 +1,5 @@
 """With the setting `socks`, Python itself refuses what a library would send directly."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

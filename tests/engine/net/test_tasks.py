@@ -1,7 +1,5 @@
 """Background tasks report their failures, and end with their owner."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Threads may outlive the event loop of their node, and leave the private names of `Thread` alone."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -1,7 +1,5 @@
 """The TLS connection of our HTTP client: it reads exactly the sent bytes, for any record size and any ending."""
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """Many small files change under a node. It must not spend a transaction or a wait on each."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

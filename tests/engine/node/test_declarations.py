@@ -1,7 +1,5 @@
 """Walks every declared call and local route of a whole node, as each kind of caller."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A node's port routes each connection by its first bytes, and leaves all bytes to the handler."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

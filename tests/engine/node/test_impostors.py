@@ -1,7 +1,5 @@
 """An attacker gains nothing by impersonation, as a man in the middle, or by exhausting connections."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

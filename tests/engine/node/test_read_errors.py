@@ -1,7 +1,5 @@
 """A disk that fails for a while, as a soft NFS mount does. Its files are neither changed nor gone."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """A published file stays served whatever is done to it. If that is impossible, log and responses show it."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

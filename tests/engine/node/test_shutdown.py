@@ -1,7 +1,5 @@
 """A closed node has no connection left, at whichever step of a connection it is closed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

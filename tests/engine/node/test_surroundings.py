@@ -1,7 +1,5 @@
 """Machines with a limited network: no interface at all, or no IPv4."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from pathlib import Path

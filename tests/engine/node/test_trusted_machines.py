@@ -1,7 +1,5 @@
 """Machines with a cluster's secret read each other's private files. Other nodes never learn of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A machine reports its own state accurately."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """An attacker gains nothing from others' tickets, tokens and addresses, and no peer is blamed."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import ExitStack, closing

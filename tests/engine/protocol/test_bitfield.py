@@ -1,7 +1,5 @@
 """Runs and bitfields, against sets of integers."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

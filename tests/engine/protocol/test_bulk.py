@@ -1,7 +1,5 @@
 """Many small blobs in one exchange: the codec, the plan (generated inputs), file groups on disk, whole pulls."""
 
-from __future__ import annotations
-
 import os
 from random import Random
 

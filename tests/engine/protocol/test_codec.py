@@ -1,7 +1,5 @@
 """Frames: whole, byte by byte, with trailing bytes; what is refused; and noise."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

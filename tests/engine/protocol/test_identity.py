@@ -1,7 +1,5 @@
 """Keys in both spellings, and what they sign. Vectors: did:key, libp2p peer ids, RFC 8032."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

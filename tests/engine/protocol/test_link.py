@@ -1,7 +1,5 @@
 """Links and addresses survive a round trip, and unsafe ones are refused."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

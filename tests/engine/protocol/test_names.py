@@ -1,7 +1,5 @@
 """Published names: signed, canonical, never rolled back."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Paths that may not be created, and why."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

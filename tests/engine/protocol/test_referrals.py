@@ -1,7 +1,5 @@
 """The trees that leechers of small blobs form. Leechers are letters, and blobs are single bytes."""
 
-from __future__ import annotations
-
 from megalfs.engine.protocol import referrals
 from megalfs.engine.protocol.referrals import ReferralTable
 from megalfs.engine.protocol.topology import Tier

@@ -1,7 +1,5 @@
 """The tracker's table: which node has which blob, expiry, and resistance to lying peers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Files that are hashed while they arrive: their manifests, and the threads and slots that they take."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """`publish --chunk-size`: cutting, serving and pulling with that size, and values that are refused."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import cache

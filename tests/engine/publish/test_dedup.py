@@ -1,7 +1,5 @@
 """What version 2 costs beside version 1: the cases of bench/bench_dedup.py on a small model, and a real pull."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from collections.abc import Callable

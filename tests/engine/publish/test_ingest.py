@@ -1,7 +1,5 @@
 """Publishing: the manifest of a file is right however it is read, and a file that changes meanwhile is refused."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

@@ -1,7 +1,5 @@
 """Which files of a directory are published, and when: ignore rules, `unpublish`, writers, `--watch`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`seed --watch` and `publish` when something else happens at the same time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

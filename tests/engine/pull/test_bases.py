@@ -1,7 +1,5 @@
 """A new version of a model is sent as a delta against the previous version, if both ends have that."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

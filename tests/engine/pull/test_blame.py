@@ -1,7 +1,5 @@
 """Bytes that differ from a manifest count against a source that never offered it only once the manifest is proven."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

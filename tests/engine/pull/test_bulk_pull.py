@@ -1,7 +1,5 @@
 """Pulls of directories with many small files: few requests, grouped writes, and failures."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import shutil

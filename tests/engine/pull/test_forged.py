@@ -3,8 +3,6 @@
 The true bytes arrive if any peer has them, the forged manifest is dropped, and no honest peer is blamed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Several machines pull a blob that no node has yet, and its origin sends one copy."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

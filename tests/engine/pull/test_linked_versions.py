@@ -1,7 +1,5 @@
 """A kept version links the small files of an earlier one as a group."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Every form of TARGET, which keys are trusted for a name, and what a pull will not overwrite."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Nodes that pull the same small files pass them on to each other."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A source that refuses this machine does not confirm that its versions are the newest."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A pull rejoins the swarm of a peer that comes back, and gives up a peer that does not."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

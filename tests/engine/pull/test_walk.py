@@ -1,7 +1,5 @@
 """A plain pull runs no code of git or the Hub."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

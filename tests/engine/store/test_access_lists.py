@@ -1,7 +1,5 @@
 """The rules of `reasons.audience`, and the records that they are applied to."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

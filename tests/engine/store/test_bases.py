@@ -1,7 +1,5 @@
 """Finding local versions of a model, and the ranges that correspond between them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import zipfile

@@ -1,7 +1,5 @@
 """Equal files share one record. Work on each of them must not read or write the records of all the others."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Listing a root's content as users know it, and removing it on request."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

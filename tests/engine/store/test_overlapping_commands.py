@@ -1,7 +1,5 @@
 """A second command runs at a chosen moment of the first, on the same root."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Small files are read in groups. A file counts only if it has its recorded stamp or the right SHA-256."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

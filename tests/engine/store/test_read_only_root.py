@@ -1,7 +1,5 @@
 """Commands that only read still work on a read-only root, such as a snapshot or a read-only export."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A host keeps its own records, and one index of them, when a root's machines, path or disk change."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Quick checks of the behaviour on network file systems. `make test-nfs` shows it on a real one."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

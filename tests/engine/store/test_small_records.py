@@ -1,7 +1,5 @@
 """Small files share one record log: what it costs, and what it survives."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

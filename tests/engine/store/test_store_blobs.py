@@ -1,7 +1,5 @@
 """The store: files that change are noticed, places replace each other, and everything is rebuilt from sidecars."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sqlite3

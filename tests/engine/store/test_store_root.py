@@ -1,7 +1,5 @@
 """A root belongs to one host; keys are made once and kept private; the record of a dead node is ignored."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

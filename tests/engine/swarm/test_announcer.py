@@ -1,7 +1,5 @@
 """Announcing to trackers must not disturb the announcing node."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Requests between nodes on a virtual clock: answers are lost, late or simultaneous."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from random import Random

@@ -1,7 +1,5 @@
 """Each file of more than 1 MiB has a swarm. A directory of thousands must not exhaust open files or memory."""
 
-from __future__ import annotations
-
 import gc
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which cards a node's lanes may use."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

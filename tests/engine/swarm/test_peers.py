@@ -1,7 +1,5 @@
 """Sessions opened before they are needed, and what their sockets are tuned to, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

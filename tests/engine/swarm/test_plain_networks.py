@@ -1,7 +1,5 @@
 """Files travel unencrypted in a network that both ends trust, unless they have readers of their own."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 

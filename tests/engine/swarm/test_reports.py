@@ -1,7 +1,5 @@
 """Reports of lanes to the loop: complete, in the order of each lane, and many in one call."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Partials: verified chunks survive `kill -9`, sidecars are not trusted, and two pulls do not interfere."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Reuse: what this disk has already is found, copied in long runs, and hashed on the way."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """How a tracker sums up the reports of machines."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from megalfs.engine.protocol.health import Disk, Kept, Trouble

@@ -1,7 +1,5 @@
 """Channels, and the decision whether a roll-out goes on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

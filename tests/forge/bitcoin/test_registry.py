@@ -1,7 +1,5 @@
 """The rules of names on Bitcoin at their limits, on a chain in memory. tests/real has a real chain."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """All requests share one relay connection, even if one is cancelled. A non-relay gives a one-line error."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Issue commands on machines that never connect. The notes travel as a directory of files in git."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

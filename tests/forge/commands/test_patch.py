@@ -1,7 +1,5 @@
 """Patch commands with the settings, branches and habits that people have."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Limits of the DHT's cache, of announcements, of mirrors and of peers. `tests/real` has the real DHT."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

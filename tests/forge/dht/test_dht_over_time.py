@@ -1,7 +1,5 @@
 """Publishers and searches on a virtual clock, with a DHT in memory that forgets. `tests/real` has the real DHT."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

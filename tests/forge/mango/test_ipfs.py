@@ -1,7 +1,5 @@
 """Reading files from an IPFS node."""
 
-from __future__ import annotations
-
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 

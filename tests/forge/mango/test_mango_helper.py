@@ -1,7 +1,5 @@
 """What mango refuses before it asks a chain."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock

@@ -3,8 +3,6 @@
 Owner and copy are functions of one process here, so each test starts git and no node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

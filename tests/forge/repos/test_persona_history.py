@@ -1,7 +1,5 @@
 """A persona publishes no commit that identifies its user, on any path."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

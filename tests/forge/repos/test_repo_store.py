@@ -1,7 +1,5 @@
 """The table of repositories: schema, migration, what is kept of states, forks and strangers."""
 
-from __future__ import annotations
-
 import sqlite3
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node's sync loops survive odd branch names, damaged repositories, clocks that jump and errors at a bad moment."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The agents of one git-lfs run share one start of Python, and work without it."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The transfer agent reports each failed transfer, and starts a node."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

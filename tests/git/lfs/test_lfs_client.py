@@ -1,7 +1,5 @@
 """The LFS client obeys the server. Each response here is one of GitLab, Gitea, GitHub or their stores."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

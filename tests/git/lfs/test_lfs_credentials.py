@@ -1,7 +1,5 @@
 """A node runs for weeks. Certificates, tokens and links change in that time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

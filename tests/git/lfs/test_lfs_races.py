@@ -1,7 +1,5 @@
 """Uploads and downloads on a virtual clock: answers are lost, late or simultaneous, and agents leave."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """A node keeps track of objects and locks, however they arrive and whatever interrupts it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Direct requests to a node's LFS server, and how the LFS client handles other servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Which LFS server a repository has, what the repository may configure, and how the agent behaves."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -1,7 +1,5 @@
 """A push checks locks when git-lfs would, for all files that it sends."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A push checks the locks of exactly the commits that git sends, and only at a server that has locks."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

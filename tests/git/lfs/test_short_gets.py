@@ -1,7 +1,5 @@
 """A series of short objects arrives whole, whatever the server does that the quick client does not understand."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

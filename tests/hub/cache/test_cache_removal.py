@@ -1,7 +1,5 @@
 """`rm` in the Hub's cache frees the bytes, and leaves neither a broken link nor a blob without a link."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from random import Random

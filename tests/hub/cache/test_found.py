@@ -1,7 +1,5 @@
 """Models that were in the Hub's cache before megalfs: which peers get them, and who owns the files."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Files that the Hub's clients wrote stay as they are, and stay private until the Hub says otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Iterator

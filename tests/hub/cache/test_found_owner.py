@@ -1,7 +1,5 @@
 """A found model stays its user's in pulls by link, and a node serves it to that user while the Hub is away."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Files whose SHA-256 no note names, as git, wget and old clients leave them, are found by name and size."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

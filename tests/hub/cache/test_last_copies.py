@@ -1,7 +1,5 @@
 """A cluster uses a model's only copy, wherever it lies and however new it is."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

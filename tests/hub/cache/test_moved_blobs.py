@@ -3,8 +3,6 @@
 llama.cpp also does that if another program makes the link at the same moment (`finalize_file` in common/hf-cache.cpp).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Nodes and pulls fill a cache without symlinks as the Hub's clients do. `tests/real` has the real file systems."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Which tensors a node needs, by the names that published models have, and the file that holds only these."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import numpy as np

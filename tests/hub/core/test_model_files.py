@@ -1,7 +1,5 @@
 """Which files of a model are copies of its weights. The layouts imitate published models; `-` marks a file to skip."""
 
-from __future__ import annotations
-
 import pytest
 
 from megalfs.errors import UsageError

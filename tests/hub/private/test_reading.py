@@ -1,7 +1,5 @@
 """A published directory of a reserved owner is a model of the Hub. `private_hub` checks that nothing goes upstream."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Commits become versions. The requests follow `_commit_api.py` of huggingface_hub; tests/real has the clients."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -1,7 +1,5 @@
 """Who gets gated, private and found models, and whose lists count."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

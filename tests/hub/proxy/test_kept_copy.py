@@ -1,7 +1,5 @@
 """The node and a client download a file into one cache. The node's copy stays, whatever the client does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from hashlib import sha256

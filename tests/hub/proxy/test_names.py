@@ -1,7 +1,5 @@
 """A machine keeps a model of the Hub: its newest commit, whole, where programs find it by one path."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Any download that works directly from the Hub also works through a node."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

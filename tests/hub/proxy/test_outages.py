@@ -1,7 +1,5 @@
 """A client that would survive a hang, a reset or a rate limit of the Hub survives it through a node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterator

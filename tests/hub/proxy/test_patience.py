@@ -1,7 +1,5 @@
 """A node and a pull wait for the Hub as long as its clients do. The Hub's delays pass on a clock of the test."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """A reader of parts causes no download. A downloader that joins ranges gets only proven bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """A found public model that the user has loaded reaches all machines, whatever happened at that moment."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients read past the interim responses of a node, however long they wait."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

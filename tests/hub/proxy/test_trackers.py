@@ -1,7 +1,5 @@
 """Only the trackers that may read a gated or private model hear of it."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Iterator

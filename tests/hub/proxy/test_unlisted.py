@@ -1,7 +1,5 @@
 """A Hub serves files while its API fails. A plain client gets single files then, and so does the client of a node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No wrong byte of the Hub stays in a client's file, however that client resumes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`--layers` and `--experts`: pull the tensors that one node needs into valid safetensors files."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

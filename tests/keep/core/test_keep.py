@@ -1,7 +1,5 @@
 """The actions that follow from subscriptions and versions, on a virtual clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from megalfs.engine.formats.ids import Oid

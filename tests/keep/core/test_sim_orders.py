@@ -1,7 +1,5 @@
 """The operator's orders: their rules, and how they spread across partitions."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

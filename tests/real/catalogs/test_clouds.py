@@ -1,7 +1,5 @@
 """Azurite, an emulator of Cloud Storage, and docker-registry as a pull-through cache, on a LAN without a way out."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

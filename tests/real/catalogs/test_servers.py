@@ -1,7 +1,5 @@
 """MinIO, docker-registry, oras and Ollama, on a LAN without a way out."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Real nodes on a LAN, and jobs of one process that save a small directory with `megalfs.Checkpoints`."""
 
-from __future__ import annotations
-
 import mmap
 import shlex
 import sys

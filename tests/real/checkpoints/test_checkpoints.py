@@ -1,7 +1,5 @@
 """What was saved comes back: parents, pins, damage and space, with real nodes. `tests/heavy` adds torch's ranks."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The calls that checkpoints cost do not grow with the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands on files that were moved to another directory and linked back."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The index survives full disks, damage, interrupts and restored backups."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

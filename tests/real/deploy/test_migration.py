@@ -1,7 +1,5 @@
 """Roots that the releases made are converted: whole, once, and never with more readers."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

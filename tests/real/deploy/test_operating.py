@@ -1,7 +1,5 @@
 """An operator's day on machines with the settings of docs/cluster.md."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

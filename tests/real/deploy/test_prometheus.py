@@ -1,7 +1,5 @@
 """A real Prometheus reads the rules of deploy/, and a node."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

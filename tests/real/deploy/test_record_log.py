@@ -1,7 +1,5 @@
 """The first release has no record log. Its roots get one, and its hosts share a root with this version."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from collections.abc import Iterator

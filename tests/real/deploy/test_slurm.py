@@ -1,7 +1,5 @@
 """A real Slurm runs the scripts of deploy/."""
 
-from __future__ import annotations
-
 import re
 
 from kept_models import configure

@@ -1,7 +1,5 @@
 """This version beside the last release, on one network, in both directions: a cluster is never upgraded all at once."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Iterator

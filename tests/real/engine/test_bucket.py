@@ -1,7 +1,5 @@
 """A cluster starts from a bucket on a real S3 server, after the node that filled it is gone."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import threading

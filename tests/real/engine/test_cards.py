@@ -1,7 +1,5 @@
 """Pulls between network namespaces whose flows are capped, or that have several cards."""
 
-from __future__ import annotations
-
 import filecmp
 import json
 import re

@@ -1,7 +1,5 @@
 """Peer faults, disk faults and interrupts: each pull succeeds, or ends with one clear line and its code."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

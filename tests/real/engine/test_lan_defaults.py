@@ -1,7 +1,5 @@
 """Two people on one LAN with default settings and ports: what one types, and what the other one types then."""
 
-from __future__ import annotations
-
 import re
 
 from machines import Lan, lan

@@ -1,7 +1,5 @@
 """Pulls between network namespaces, over a link with a delay and over a fast one. Some nodes run the last release."""
 
-from __future__ import annotations
-
 import filecmp
 import hashlib
 import subprocess

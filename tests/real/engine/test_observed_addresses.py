@@ -1,7 +1,5 @@
 """A node passes on the addresses at which it sees its peers. Other machines must be able to use them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """A plain HTTP server as a source: with a manifest from a peer, without any, and with every oddity it may have."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Iterator

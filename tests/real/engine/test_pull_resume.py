@@ -1,7 +1,5 @@
 """Verified bytes are not fetched again: after kill -9, in two pulls at once, from an older version."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import time

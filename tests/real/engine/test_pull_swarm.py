@@ -1,7 +1,5 @@
 """Leechers help each other, through trackers and even when unreachable. Also covers a pull's progress output."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import socket

@@ -1,7 +1,5 @@
 """A router with nftables changes bytes on the only path to a file."""
 
-from __future__ import annotations
-
 import pytest
 from gateways import behind_gateway
 from machines import Lan, lan

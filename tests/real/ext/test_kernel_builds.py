@@ -1,7 +1,5 @@
 """Other builds of the kernels: clang compiles them, and the self-test excludes a wrong one."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The page that shows all machines, in a real browser."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

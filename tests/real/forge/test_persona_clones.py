@@ -1,7 +1,5 @@
 """Work on a persona's clone never uses the key, name or address of its user."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Caches that real clients of the Hub wrote: megalfs finds the models there, and the clients keep working."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The Hub's own clients, unmodified, get their models from a node: only HF_ENDPOINT is set."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """`megalfs pull hf://...`: files of a model from a Hub and from neighbours, where clients of the Hub look for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Links and edited caches that work with the Hub's plain clients also work with megalfs."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Models from the Hub on machines with default settings. They name no tracker and no peer."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

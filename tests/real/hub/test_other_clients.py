@@ -1,7 +1,5 @@
 """llama.cpp, Ollama, the Hub's JavaScript client, wget and aria2, unmodified, get their models from a node."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

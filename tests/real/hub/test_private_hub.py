@@ -1,7 +1,5 @@
 """The Hub's own clients use the cluster as their Hub. `private_hub` checks that nothing goes upstream."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

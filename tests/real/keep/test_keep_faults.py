@@ -1,7 +1,5 @@
 """Kept models after damage, restarts, reloads and slow hooks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A cluster that one runs from one place: real nodes on a LAN, and an operator's laptop without a node."""
 
-from __future__ import annotations
-
 import sys
 from random import Random
 

@@ -1,7 +1,5 @@
 """Shared names, with real nodes."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 

@@ -1,7 +1,5 @@
 """`send` and `receive` through a relay."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -16,8 +16,6 @@ If no rule decides between two members, a machine follows neither, and names bot
 each version that an operator signs for another member, fix the owner by an order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence, Set
 
 from msgspec import Struct

@@ -8,8 +8,6 @@ a certificate without the matching private key. Certificates differ only in that
 Use the authority only in the two contexts made here.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import ssl

@@ -9,8 +9,6 @@ sends random bytes, which are indistinguishable from a proof.
 While a secret is being replaced, its file has several, the newest first. A node proves each, and accepts any.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import threading

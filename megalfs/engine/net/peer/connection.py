@@ -13,8 +13,6 @@ The way a connection ended does not show whether all data arrived, since an on-p
 needs to know must send its own end marker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Opens a stream to a key. Tries its addresses over TLS and QUIC, and uses the first that works."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping

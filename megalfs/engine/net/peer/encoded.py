@@ -21,8 +21,6 @@ A pulling node tells its peers its possible bases: local files with the same ten
 count that a peer could forge. The scheduler counts bytes of files, and rate limits count bytes on the wire.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import time

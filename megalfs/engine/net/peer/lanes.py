@@ -6,8 +6,6 @@ runs from a queue and uses `sendfile`, or encrypted blocks if it is sealed. Both
 which is also how the event loop ends a stalled lane. An unneeded lane ends with `LAST_FRAME`, between two runs.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets
@@ -16,14 +14,16 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 import megalfs_ext
 from megalfs.buffers import copy, read_buffer
+from megalfs.engine.chunk.chunk_proofs import ChunkProofs
 from megalfs.engine.chunk.growing import Growing
+from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.formats.ids import ManifestId
 from megalfs.engine.net.limiter import Limiter
 from megalfs.engine.net.peer.sealed import (
@@ -55,10 +55,6 @@ from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.protocol.codec import DATA_FRAME_BYTES, Decoder, encode
 from megalfs.engine.protocol.messages import Data
 from megalfs.errors import MegalfsError, RemoteProtocolError, StoreError, TemporaryError, shortage
-
-if TYPE_CHECKING:
-    from megalfs.engine.chunk.chunk_proofs import ChunkProofs
-    from megalfs.engine.chunk.manifest import Manifest
 
 MORE = socket.MSG_MORE
 LAST_FRAME = encode(Data(ManifestId(bytes(32)), 0, 1, 0))

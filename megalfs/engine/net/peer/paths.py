@@ -4,8 +4,6 @@ Each network card gives a path. A lane binds its path's local address, so cards 
 routes by source address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from ipaddress import IPv4Address, ip_address
 from itertools import cycle

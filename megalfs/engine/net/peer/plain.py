@@ -4,8 +4,6 @@ If the peer is in a configured network, a node sends both addresses of the conne
 differ, a NAT is in between.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 

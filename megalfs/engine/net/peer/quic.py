@@ -4,8 +4,6 @@ QUIC's own certificates prove nothing here: a server shows a throw-away one and 
 one. Each stream carries the same TLS as a TCP socket does, and that proves both keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -9,8 +9,6 @@ If the relay sees both nodes at one address, they share a network. Its NAT rarel
 dials the other's local address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import deque

@@ -17,8 +17,6 @@ for them.
 Keys, secrets and roots must not appear in logs or error messages.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 import struct

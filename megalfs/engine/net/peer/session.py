@@ -5,8 +5,6 @@ well as any: it is asked by OpenData to dial the lanes on which it sends. Contro
 event loop only and are small; a peer that does not read them is dropped when its queue is full.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable

@@ -6,8 +6,6 @@ hashes all chunks in one C call with the GIL released, and writes once. A chunk 
 written.
 """
 
-from __future__ import annotations
-
 import logging
 import mmap
 import time

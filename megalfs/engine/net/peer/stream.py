@@ -18,8 +18,6 @@ clean end. Credit gives backpressure on QUIC too, where aioquic's writer never w
 A carrier only provides a `Connection` to a key. This module does the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The carrier for packs and anything long: TLS 1.3 over TCP, one connection a stream."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

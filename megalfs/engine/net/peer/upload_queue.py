@@ -1,7 +1,5 @@
 """The runs that wait for a lane to one peer. The first idle lane takes each, so fast lanes carry more."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -5,8 +5,6 @@ single sign-on, and roles), a web identity token, or the role of a container or 
 that expire. Only this module imports boto3, which takes a third of a second.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Requests many small blobs at a time from a node, over one keep-alive connection. Blocks its thread."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import time

@@ -3,8 +3,6 @@
 `engine/protocol/pipe.py` has the rule. This module feeds it from the threads that read, and divides the result.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

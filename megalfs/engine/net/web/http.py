@@ -4,8 +4,6 @@ Runs in threads. Peers and trackers are asked directly; origins may go through t
 reads a body straight into the caller's buffer, which is what a web seed needs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

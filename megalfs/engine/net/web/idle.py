@@ -5,8 +5,6 @@ A file of the Hub takes two requests, to two hosts. New TLS connections would tr
 Only GET and HEAD reuse idle connections, since they can be repeated.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import select

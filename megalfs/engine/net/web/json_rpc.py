@@ -1,7 +1,5 @@
 """A blocking JSON-RPC client for the Ethereum or Bitcoin node that the user named."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Gives the requests of the clouds' libraries the proxy and the errors that our own client has."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Protocol

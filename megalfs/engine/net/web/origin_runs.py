@@ -3,8 +3,6 @@
 An origin is asked for runs like a peer, and its bytes pass the same verification.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager

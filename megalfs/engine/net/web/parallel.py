@@ -5,8 +5,6 @@
 `RangeThreads` serves callers that choose the ranges themselves, such as a swarm.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,13 +1,11 @@
 """Selects the HTTP proxy for an origin from the environment, and records which variable named it."""
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import re
 import time
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 from msgspec import Struct
@@ -16,9 +14,6 @@ from megalfs.engine.net import socks
 from megalfs.engine.net.retries import REFUSED_S
 from megalfs.errors import NotAuthorisedError, UsageError
 from megalfs.syntax.hostport import HostPort
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 DEFAULT_PORTS = {"http": 80, "https": 443}
 REFUSALS_MAX = 2  # in a row; one may be the proxy's own fault

@@ -9,8 +9,6 @@ one policy. It checks no hash.
 A file above 50 GB is read in ranges, since some CDNs refuse one request for it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Generator
 from contextlib import closing

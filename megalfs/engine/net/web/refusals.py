@@ -1,7 +1,5 @@
 """Finds a source's own reason in a refusal. Buckets give it in XML, and registries and most other servers in JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -3,8 +3,6 @@
 This module also describes expiring links. A reader requests a new link when the old one has expired.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Mapping
 

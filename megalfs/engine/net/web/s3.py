@@ -13,8 +13,6 @@ missing object (HeadObject in Amazon's API reference). So a 403 for one object d
 forbidden. All calls block.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import itertools

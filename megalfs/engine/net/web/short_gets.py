@@ -4,8 +4,6 @@ This module handles only the usual case: a direct connection, status 200, and th
 After any other answer, its callers leave that server to a full client, which follows redirects, retries and explains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

@@ -5,8 +5,6 @@ a signature before its first read, and again when the server refuses the old one
 and a pull may take longer.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The first request imports this module. `http.client` loads the package `email`, and a pull from peers needs neither.
 """
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

@@ -9,8 +9,6 @@ close every connection after a megabyte. A redirect's target is cached only unti
 An expired link is renewed if its `LinkHeaders` have a `renew` function.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

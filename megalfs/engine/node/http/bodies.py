@@ -7,8 +7,6 @@ only free space. A body must arrive within 30 s, and a git fetch within 60 s, or
 has another second for each 64 KiB. An upload that pauses for over 60 s gets 422.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

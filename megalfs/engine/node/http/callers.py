@@ -1,7 +1,5 @@
 """Asks the kernel which local user sent an HTTP request, so that local users need no token."""
 
-from __future__ import annotations
-
 import grp
 import ipaddress
 import os

@@ -10,17 +10,11 @@ The budget is 64 MiB, and a refusal has status 503. Uploads, large manifests and
 count. Many responses are more than 128, or all turns for small files and manifests: 64, and 32 for one address.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
-from aiohttp import web
+from aiohttp import StreamReader, web
 
 from megalfs.engine.net.threads import Turns
-
-if TYPE_CHECKING:
-    from aiohttp import StreamReader
 
 BUDGET_BYTES = 64 << 20  # sixteen bodies of the largest size, or thousands of ordinary requests
 SENDING_MAX = 64  # responses that are built in blocks; each holds up to 4 MB

@@ -1,7 +1,5 @@
 """Answers the requests of `engine/node/control.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ a dot, or a known name of this node. An attacker's domain is none of these. In a
 come from a node that has proven a listed key. `/healthz` and `/readyz` answer all clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii

@@ -4,8 +4,6 @@
 `/v1/local/`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 
 import msgspec

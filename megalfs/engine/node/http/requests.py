@@ -4,8 +4,6 @@ Handlers do no slow work on the event loop. Disk access, hashing, signature chec
 `for_asker`. Long responses are built block by block, as the client reads them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -5,8 +5,6 @@ Ids are parsed here and nowhere later.
 `POST /v1/files` returns many small blobs in one response, if this disk has them whole. See engine/protocol/bulk.py.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Sends a file over HTTP: opens the blob, parses the range, and sends the bytes with `sendfile`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

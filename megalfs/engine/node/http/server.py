@@ -4,19 +4,14 @@ No other part of the node imports aiohttp, since the import takes 0.15 s. A pull
 it (see `Ports.http_protocol`).
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 from yarl import URL
 
 from megalfs.engine.node.front_door import HttpProtocol
 from megalfs.engine.node.http.connection import Budget, HttpConnection
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 SHUTDOWN_S = 5.0
 

@@ -7,8 +7,6 @@ Rust's `hf-hub` before 1.0 can take any interim response for the answer. It has 
 OkHttp skips only one interim response, so that one carries all signs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 This module writes the Prometheus text format (version 0.0.4) itself, since a dozen numbers need no library.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING

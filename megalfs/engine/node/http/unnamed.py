@@ -1,7 +1,5 @@
 """Sends a member a range of a file that is still arriving, and has no oid yet. The answer follows the file."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import ExitStack, suppress

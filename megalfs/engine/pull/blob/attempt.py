@@ -5,8 +5,6 @@ missing pieces, or this machine fails. Only the first touches the target. The pa
 attempt keeps every piece that both manifests list.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@
 level-triggered: every event wakes it, and it then looks at the whole state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, defaultdict

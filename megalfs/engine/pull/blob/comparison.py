@@ -6,8 +6,6 @@ true state to the shared one; anything else would be a second preimage. Both man
 chunking profiles.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -4,26 +4,21 @@ One read thus yields the SHA-256 and the manifest. Pulls without a swarm, the Hu
 Each of them owns its file, and judges the result.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
+from collections.abc import Callable
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from megalfs.engine.formats.manifest_fields import EncodedManifest
 from megalfs.engine.net.threads import start_daemon
 from megalfs.engine.net.web.parallel import read_in_ranges
+from megalfs.engine.net.web.reader import Reader
 from megalfs.engine.net.web.webseed import NoRangeError
 from megalfs.engine.publish.arriving import ArrivingFile
 from megalfs.engine.publish.ingest import hash_file
 from megalfs.errors import TemporaryError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from megalfs.engine.formats.manifest_fields import EncodedManifest
-    from megalfs.engine.net.web.reader import Reader
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """Chooses the error that the user sees when a pull fails."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.engine.protocol.tally import Tally

@@ -1,7 +1,5 @@
 """Proves a growing blob and computes its manifest in the same pass, while the pieces arrive."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The manifests of one pull: loads them, and remembers which ones failed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ Answers are counted by kind, because "no peer is reachable" (try again) and "no 
 different exit codes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -13,18 +11,18 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.formats.ids import ManifestId, Oid
 from megalfs.engine.formats.manifest_fields import MANIFEST_BYTES_MAX
+from megalfs.engine.net.peer.session import Session
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.web.http import HttpClient, check_status
 from megalfs.engine.protocol.signing import ManifestSignature
 from megalfs.engine.pull.core.ranking import Offer, PeerAnswer
-from megalfs.engine.swarm.calls import DisconnectedError
+from megalfs.engine.swarm.calls import Calls, DisconnectedError
 from megalfs.engine.swarm.questions import MANIFEST, OFFERS, Held, WantedBlob, WantedManifest
 from megalfs.errors import (
     IntegrityError,
@@ -35,10 +33,6 @@ from megalfs.errors import (
 )
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
-
-if TYPE_CHECKING:
-    from megalfs.engine.net.peer.session import Session
-    from megalfs.engine.swarm.calls import Calls
 
 log = logging.getLogger(__name__)
 

@@ -4,8 +4,6 @@ Chunks that were verified under a manifest stay in the partial until the file is
 This holds whatever else the pull tries, and however it ends.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence, Set
 from pathlib import Path

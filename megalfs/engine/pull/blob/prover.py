@@ -5,8 +5,6 @@ the last ones first; `engine/chunk/proof.py` tracks them. If it falls behind, th
 the file is hashed in order up to its first gap. Reads hit the page cache, since a lane has just written the bytes.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -5,8 +5,6 @@ trusted key signed or offers it, or if it comes from a cluster member or a peer 
 verified, whichever source sends it. Without a trusted manifest, the origin is read and its bytes are trusted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -5,8 +5,6 @@ proven ones, those that match the manifest of a trusted key or a cluster member,
 a node signed. All other bytes, and always the last one, become readable once the file's SHA-256 is right.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

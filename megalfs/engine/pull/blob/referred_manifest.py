@@ -4,8 +4,6 @@ All followers of a name start together, so at first only the publisher offers th
 copies are half as large as the difference of a training step. A referral costs a round trip, so plain pulls take none.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

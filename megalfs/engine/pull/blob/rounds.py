@@ -1,15 +1,13 @@
 """The rounds of a growing blob. A round that ends with the wrong SHA-256 is repeated without the node that lied."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from megalfs.engine.chunk.growing import ROUNDS, Growing
 from megalfs.engine.chunk.growing import SIZE_MAX as GROWING_BYTES_MAX
 from megalfs.engine.chunk.growing import SIZE_MIN as GROWING_BYTES_MIN
 from megalfs.engine.net.web.http import shown_url
+from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.tally import Tally
 from megalfs.engine.pull.blob.sources import BlobSources
 from megalfs.engine.pull.core.ranking import Candidate
@@ -18,9 +16,6 @@ from megalfs.errors import (
     IntegrityError,
 )
 from megalfs.syntax.node_key import NodeKey
-
-if TYPE_CHECKING:
-    from megalfs.engine.protocol.signing import SigningKey
 
 log = logging.getLogger(__name__)
 

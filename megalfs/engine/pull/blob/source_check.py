@@ -4,8 +4,6 @@ Only a reader has a file's manifest, and the manifest comes with an access list.
 as public, and then name a private holder as a source. So each source must show its list before it joins.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The sources of one blob: peers, trackers, LAN neighbours, origins and buckets."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

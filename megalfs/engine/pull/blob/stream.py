@@ -6,8 +6,6 @@ last resort. With a manifest, the stream fills the missing chunks and verifies e
 and the next one starts from the beginning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@
 `engine/pull/blob/blob.py` builds the views and performs the steps. All waiting times of a pull are here.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence, Set
 

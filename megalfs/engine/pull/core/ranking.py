@@ -5,8 +5,6 @@ signed, then the one that the link names. Manifests with SHA-256 states follow, 
 from the end. A manifest without states needs a serial proof, and comes last. More peers break a tie.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 

@@ -5,8 +5,6 @@ and writes, syncs, records and announces each group. A pull, the Hub's proxy, th
 request for one file, and say where it belongs. `bulk.py` asks peers for hundreds in one request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ the queued files as a group (engine/writing/write_group.py), and adds files to t
 Before a request, a peer may refer us to other leechers for some blobs (`leechers.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

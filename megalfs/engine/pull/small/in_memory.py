@@ -4,8 +4,6 @@ An ordinary pull gives each file a partial, threads and index transactions, whic
 has none of them. After an error or a slow peer, the ordinary pull takes over: it can wait, resume and explain failures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

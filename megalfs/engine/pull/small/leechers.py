@@ -4,8 +4,6 @@ Each leecher gets a thread that polls it for those blobs. The pull never depends
 peers are asked for the same blobs (`engine/protocol/bulk.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

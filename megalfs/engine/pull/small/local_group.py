@@ -1,7 +1,5 @@
 """Small files that a pull copies or links from this disk. A group needs one disk sync, instead of two for each file."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, deque
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """A quick search for peers that offer a blob. Shortcuts use it, and leave long waits to the ordinary pull."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Blobs that no peer had are left to the ordinary pull of single files, which can wait, resume and explain failures.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ The seeders of a tier share one counter, so a `HaveAll` costs nothing. A tier ge
 first partial holder joins. A swarm without labels therefore has one row.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 

@@ -1,7 +1,5 @@
 """The scheduler's effects, as values. The driver matches on their union and performs them."""
 
-from __future__ import annotations
-
 from typing import NewType
 
 from msgspec import Struct

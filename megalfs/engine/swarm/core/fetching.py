@@ -4,8 +4,6 @@ Each run is requested from one peer, so wrong bytes identify their sender. The e
 is requested. An idle peer may then get a second request for an old run. The first copy to arrive cancels the other.
 """
 
-from __future__ import annotations
-
 from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.protocol.messages import Credit, Expecting
 from megalfs.engine.protocol.meter import Meter

@@ -9,8 +9,6 @@ gateway that is dead, busy or knows no holder thus only causes a delay. The more
 more are admitted at a time.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import numpy as np

@@ -18,8 +18,6 @@ Granting ends only when the last runs have arrived. Otherwise every leecher woul
 and they are a large part of a short blob.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from random import Random

@@ -16,8 +16,6 @@ continues alone. Beside a seeder no node imports, but each may use an origin tha
 A node that takes over gets a higher *turn*. An importer with a lower turn stops, even if it only seemed to hang.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 

@@ -4,8 +4,6 @@ A piece that no other leecher holds is announced at once, so that it can spread.
 have already requested them elsewhere. Seeders are notified last, because they only keep statistics.
 """
 
-from __future__ import annotations
-
 from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.protocol.codec import HAVE_RUNS_MAX
 from megalfs.engine.protocol.messages import HaveRuns

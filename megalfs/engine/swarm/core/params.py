@@ -1,7 +1,5 @@
 """The scheduler's constants and their reasons. N is the number of receivers."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 KIB = 1 << 10

@@ -1,7 +1,5 @@
 """The state of one connected peer in one swarm."""
 
-from __future__ import annotations
-
 from collections import deque
 from enum import Enum
 from typing import Final

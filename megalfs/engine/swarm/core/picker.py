@@ -9,8 +9,6 @@ A peer gets no request for a piece that a nearer peer offers. An origin gets req
 or when the peers are far slower.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from random import Random

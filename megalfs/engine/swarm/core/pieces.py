@@ -4,8 +4,6 @@ This module only keeps the books; `picker` decides. A piece is *wanted* when it 
 reserved for a local source. Every change is one slice of numpy arrays, whatever the length of the run.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 

@@ -8,8 +8,6 @@ A peer does not announce pieces to a node that holds them. So a promise of piece
 neither kept nor broken.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 import numpy as np

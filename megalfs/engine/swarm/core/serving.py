@@ -3,8 +3,6 @@
 The importer of a growing blob grants too, since it acts as the seeder.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -1,7 +1,5 @@
 """The state that the scheduler's parts share: pieces, peers, and pending effects."""
 
-from __future__ import annotations
-
 from random import Random
 
 from megalfs.engine.formats.ids import ManifestId

@@ -1,7 +1,5 @@
 """The status of a swarm for display: plain values, made on demand."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from megalfs.engine.protocol.topology import Tier

@@ -7,8 +7,6 @@ announces, and this file dispatches events to them.
 Events for unknown or removed peers are ignored, since the driver's events race with the scheduler's effects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from random import Random
 from typing import assert_never

@@ -4,8 +4,6 @@ Peers take turns in order of arrival. A very slow upload stops counting as a slo
 others.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

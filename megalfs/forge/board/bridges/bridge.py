@@ -4,8 +4,6 @@ A notice is saved as pending before it is sent. Servers drop a repetition by its
 login, or not at all. So before a pending notice is sent again, the bridge looks for it among its latest posts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Runs the bridges of a node, each in its own task, so that a slow server delays no other."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

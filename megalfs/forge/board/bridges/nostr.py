@@ -5,8 +5,6 @@ that reaches the relay over ten minutes late may take an hour to appear. Of note
 query's worth is read, usually a few hundred.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

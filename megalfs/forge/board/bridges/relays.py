@@ -5,8 +5,6 @@ announcement and branches are published too (NIP-34), so that other Nostr client
 events are only for display: megalfs never reads branches from a relay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

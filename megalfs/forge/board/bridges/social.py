@@ -1,7 +1,5 @@
 """Posts notices to a Matrix room (client-server API v3) or a Mastodon account (API v1). All calls block."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Mapping

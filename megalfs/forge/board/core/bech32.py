@@ -1,7 +1,5 @@
 """bech32 (BIP-173), as NIP-19 writes the keys of Nostr: `nsec1...` is a secret, `npub1...` its public half."""
 
-from __future__ import annotations
-
 from bech32 import bech32_decode, bech32_encode, convertbits
 
 from megalfs.errors import UsageError

@@ -5,8 +5,6 @@ are shown and typed as their first seven digits, like commit ids. Items are not 
 would take the same number.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 

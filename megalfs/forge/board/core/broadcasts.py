@@ -6,8 +6,6 @@
 A broadcast accompanies an equivalent NIP-34 event and names it in `e`. A broadcast without `e` is an ordinary note.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 import msgspec

@@ -9,8 +9,6 @@ Relays get the copy instead of the original. Nodes keep both and show one. A rep
 versions of megalfs skip a copy, because its `repo` tag seems to name another repository.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from megalfs.forge.board.core.notes import ANNOUNCEMENT, BROADCAST, COPY, Note, NoteAuthor, Tag

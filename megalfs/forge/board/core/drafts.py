@@ -1,14 +1,11 @@
 """Builds the notes for actions on issues and patches, with the kinds and tags of NIP-34, 22 and 32."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from megalfs.errors import UsageError
-from megalfs.forge.board.core.board import HIDDEN, HIDDEN_WORD, LABELS, MERGED_TIP, UNDONE
+from megalfs.forge.board.core.board import HIDDEN, HIDDEN_WORD, LABELS, MERGED_TIP, UNDONE, Item
 from megalfs.forge.board.core.notes import (
     CLOSED,
     COMMENT,
@@ -24,11 +21,8 @@ from megalfs.forge.board.core.notes import (
     NoteAuthor,
     Tag,
 )
-
-if TYPE_CHECKING:
-    from megalfs.forge.board.core.board import Item
-    from megalfs.forge.board.core.versions import PatchVersion
-    from megalfs.forge.repos.core.repoid import RepoId
+from megalfs.forge.board.core.versions import PatchVersion
+from megalfs.forge.repos.core.repoid import RepoId
 
 SUBJECT_CHARS_MAX = 500
 LABEL_CHARS_MAX = 50

@@ -10,8 +10,6 @@ Either node may ask, and each request has one answer. Notes are grouped by the f
 The receiver verifies each note. It stops requesting the rest when a batch has no note that it can accept.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import groupby

@@ -13,8 +13,6 @@ Our own notes have three more tags, which other clients pass on:
     ["prev", id]                           that node's previous note, which reveals withheld notes
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Decides which notices a Matrix room or a Mastodon account gets about a repository's issues and patches."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Container, Iterator, Sequence

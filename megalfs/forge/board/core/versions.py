@@ -4,8 +4,6 @@ megalfs uses bundles, which holders pass on. Other Nostr clients publish the out
 per commit (kind 1617), or a URL to fetch from (kind 1618).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 

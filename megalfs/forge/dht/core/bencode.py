@@ -3,8 +3,6 @@
 No library does it, since the strict ones are compiled, and lack wheels for some Pythons.
 """
 
-from __future__ import annotations
-
 import re
 
 from megalfs.errors import UsageError

@@ -6,8 +6,6 @@ The card is canonical JSON. Repositories that do not fit stand in immutable item
 the item before it. Readers skip unknown fields.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

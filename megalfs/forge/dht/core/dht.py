@@ -4,8 +4,6 @@ A **target** is a position of 20 bytes in the DHT. The 8 nodes with the nearest 
 addresses that were announced, and one item.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 from collections import Counter, deque

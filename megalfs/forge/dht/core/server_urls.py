@@ -5,8 +5,6 @@ gittorrent::URL             the repository at any git URL of a server
 gittorrent://WORD/REPO      the same as p2p://WORD/REPO: a key, its SHA-1, or a name
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping

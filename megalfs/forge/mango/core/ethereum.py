@@ -4,8 +4,6 @@ This covers the little that `mango://` needs. web3 and eth-account would add 73 
 the results with theirs. libsecp256k1 does everything that touches a secret.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Sequence

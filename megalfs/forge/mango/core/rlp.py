@@ -3,8 +3,6 @@
 The libraries for it do not limit the number of values, which a stranger's snapshot could use to fill the memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from megalfs.errors import IntegrityError

@@ -8,8 +8,6 @@ An entry of version 2 is a pack, and its git name is the pack's checksum. An ent
 Version 2 carries such entries on with the length 0.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -7,8 +7,6 @@ A repository's state is an announcement too. Its payload is the state's signed t
 States are ordered by sequence number and kept. The other kinds are ordered by time and expire.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import Literal, cast

@@ -10,8 +10,6 @@ and requests the rest from any peer. The name is only for display. The bytes mus
 of the hash in `Done`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from typing import assert_never

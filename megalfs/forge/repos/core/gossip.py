@@ -12,8 +12,6 @@ most an hour old. A replay always fails one of the two checks. States are ordere
 conflicting states are both relayed, so that every node gets the proof of equivocation.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable

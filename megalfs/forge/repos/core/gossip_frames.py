@@ -8,8 +8,6 @@
 A malformed frame raises `RemoteProtocolError`. An unknown type decodes to None, so that types can be added.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec import Struct

@@ -6,8 +6,6 @@
 The reader applies no deltas, so it reports no object names. git does that in `index-pack`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import zlib

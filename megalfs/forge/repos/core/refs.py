@@ -4,8 +4,6 @@ Nodes exchange only branches and tags. This module also refuses some names that 
 and names with control or text-direction characters, which would fool a terminal.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Mapping

@@ -23,8 +23,6 @@ Both are kept and shown, and neither is followed until a higher record names bot
 record's SHA-256 identifies it.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Iterator, Sequence

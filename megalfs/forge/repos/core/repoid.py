@@ -8,8 +8,6 @@
 URLs are untrusted input (submodules, READMEs), so the parsers refuse anything outside this grammar.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping

@@ -8,8 +8,6 @@
 The caller passes in all inputs, including `now`. So the same code runs on a virtual clock in tests/sim.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Container, Iterable, Mapping, Sequence
 

@@ -1,19 +1,12 @@
 """Finds repositories that were renamed on their server. The server redirects git, but not git-lfs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 from urllib.parse import urljoin, urlsplit
 
 from megalfs.errors import MegalfsError
-from megalfs.git.lfs.client.logins import repository_of
-from megalfs.git.lfs.client.requests import ANSWER_S_MAX, MovedError
-
-if TYPE_CHECKING:
-    from megalfs.git.lfs.client.logins import Logins
-    from megalfs.git.lfs.client.requests import Requests
+from megalfs.git.lfs.client.logins import Logins, repository_of
+from megalfs.git.lfs.client.requests import ANSWER_S_MAX, MovedError, Requests
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """What LFS servers answer to the Batch API: https://github.com/git-lfs/git-lfs/blob/main/docs/api/batch.md."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from contextlib import suppress

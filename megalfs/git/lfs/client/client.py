@@ -5,8 +5,6 @@ server is an ordinary origin. Concurrent queries for many objects share one requ
 own URL, headers and expiry time. The client obeys them and sends nothing else to that URL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math
@@ -14,7 +12,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 from weakref import WeakSet
 
@@ -52,9 +50,6 @@ from megalfs.git.lfs.git_user import git_user
 from megalfs.git.lfs.lookup import SSH_SCHEME
 from megalfs.git.lfs.server_url import without_ssh
 from megalfs.git.lfs.transfer import Action
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 BLOCK_BYTES = 1 << 20
 INLINE_BYTES_MAX = 64 << 10  # reading this much is faster than waking a thread

@@ -5,8 +5,6 @@ refuses it too. Many servers answer 401 when the user lacks write access or the 
 that would make git ask for the password again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict
@@ -14,7 +12,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from megalfs.engine.net import socks
@@ -23,12 +20,9 @@ from megalfs.errors import MegalfsError, NotAuthorisedError, TemporaryError
 from megalfs.git.agent.login import log_in
 from megalfs.git.gitcmd import git_as_user
 from megalfs.git.lfs.client.answers import Login, is_over, read
-from megalfs.git.lfs.client.requests import ANSWER_S_MAX, ForbiddenError
+from megalfs.git.lfs.client.requests import ANSWER_S_MAX, ForbiddenError, Requests
 from megalfs.git.lfs.server_url import server_of
 from megalfs.git.lfs_settings import without_login
-
-if TYPE_CHECKING:
-    from megalfs.git.lfs.client.requests import Requests
 
 CREDENTIAL_S_MAX = 60.0
 LOGINS_MAX = 3  # as many attempts as ssh allows

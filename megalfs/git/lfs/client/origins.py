@@ -3,8 +3,6 @@
 A pull that has other sources starts without a server that is overdue. That server joins the pull when it answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Renews expired links. Servers sign a link for an hour or less, and a pull may take longer."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Mapping

@@ -4,8 +4,6 @@ If a busy server sends Retry-After, all requests to it wait that long. A failing
 would retry it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

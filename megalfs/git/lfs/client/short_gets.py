@@ -1,7 +1,5 @@
 """Downloads short objects by `engine/net/web/short_gets.py`, with git's settings. `Requests` takes the unusual ones."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Identifies a client of the LFS server: which URLs it can use, and whether it is the node's own user."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import TYPE_CHECKING, Self

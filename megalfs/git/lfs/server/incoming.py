@@ -1,12 +1,12 @@
 """Reads request bodies: an object, which is hashed before it gets its name, or an object's manifest."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os
 import secrets
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+
+from aiohttp import web
 
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk.files import write_all
@@ -15,16 +15,10 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.manifest_fields import MANIFEST_BYTES_MAX
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.node.http.bodies import read_long_body
-from megalfs.engine.protocol.signing import parse_signatures
+from megalfs.engine.protocol.signing import ManifestSignature, parse_signatures
+from megalfs.engine.store.reasons import Reasons
 from megalfs.errors import IntegrityError, SpaceError, UsageError
-from megalfs.git.lfs.objects import INCOMING_SUFFIX
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from megalfs.engine.protocol.signing import ManifestSignature
-    from megalfs.engine.store.reasons import Reasons
-    from megalfs.git.lfs.objects import Intake
+from megalfs.git.lfs.objects import INCOMING_SUFFIX, Intake
 
 BLOCK_BYTES = 1 << 20
 SILENCE_S_MAX = 60.0

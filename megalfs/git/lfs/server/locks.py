@@ -3,22 +3,17 @@
 https://github.com/git-lfs/git-lfs/blob/main/docs/api/locking.md
 """
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from msgspec import Struct
 
 from megalfs.engine.disk.database import open_database
 from megalfs.errors import NotAuthorisedError, NotFoundError, StoreError, UsageError
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PATH_BYTES_MAX = 4096
 LIMIT_MAX = 1000

@@ -16,8 +16,6 @@ token.
 https://github.com/git-lfs/git-lfs/tree/main/docs/api
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """The users that may push to this node's LFS server. Each has a token, and only its hash is stored."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

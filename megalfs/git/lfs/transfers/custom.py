@@ -1,7 +1,5 @@
 """Transfers by the user's other agents. The node asks its waiting agent to run them (git/agent/custom.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import defaultdict

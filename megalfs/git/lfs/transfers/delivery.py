@@ -4,18 +4,19 @@ A server that is a node gets the manifest and pulls the chunks that it lacks, ov
 resumes, sends only new chunks, and works from behind NAT. Any other server gets a PUT of the whole object.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.retries import Patience, Retries
 from megalfs.engine.pull.blob.blob import SMALL_BYTES
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.swarm.peers import Peers
+from megalfs.engine.swarm.swarms import Swarms
 from megalfs.errors import (
     MegalfsError,
     NotAuthorisedError,
@@ -25,14 +26,7 @@ from megalfs.errors import (
 )
 from megalfs.git.lfs.client.client import LfsClient, UploadTarget
 from megalfs.git.lfs.server.incoming import CALLER_HEADER, SIGNATURES_HEADER
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from megalfs.engine.store.blobs import Store
-    from megalfs.engine.swarm.peers import Peers
-    from megalfs.engine.swarm.swarms import Swarms
-    from megalfs.syntax.node_key import NodeKey
+from megalfs.syntax.node_key import NodeKey
 
 log = logging.getLogger(__name__)
 

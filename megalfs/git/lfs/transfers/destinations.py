@@ -6,8 +6,6 @@ server      the LFS server of the remote
 upstream    the server that a fork names, since plain git-lfs reads there; only if the fork is public
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

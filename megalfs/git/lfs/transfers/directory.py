@@ -1,7 +1,5 @@
 """Imports objects from a git remote that is a directory. People without megalfs push to that directory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Pulls for git-lfs: one per object, however many agents ask for it, and a bounded number at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

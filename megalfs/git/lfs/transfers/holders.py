@@ -1,7 +1,5 @@
 """Asks a repository's peers and trackers whether another node has an object."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from megalfs.engine.pull.small.quick_offers import holders_among, seeding

@@ -6,8 +6,6 @@ each into a "ready" directory, where the agents find it without asking the node.
 twice the needed bytes, or a few megabytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -7,8 +7,6 @@ that finds the list at its start hashes those files again before it serves them.
 Each host of a shared root has its own list. Older releases write one for all hosts, which is only read here.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

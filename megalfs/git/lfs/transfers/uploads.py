@@ -1,7 +1,5 @@
 """Objects that git-lfs pushes: the node stores them, announces them, and sends them to the repository's servers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Sequence

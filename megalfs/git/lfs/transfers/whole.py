@@ -7,8 +7,6 @@ git-lfs checks the SHA-256 of every file that an agent gives it. So if there is 
 longer object is hashed only when it is recorded. The node serves no file before that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -8,8 +8,6 @@ It supports versions 2 to 4 of https://git-scm.com/docs/index-format, with SHA-1
 keeps its entries elsewhere and is left alone.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

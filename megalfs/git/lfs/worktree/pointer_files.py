@@ -1,7 +1,5 @@
 """The pointer files of a work tree, with what git's index and attributes say about each."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -3,8 +3,6 @@
 The engine reads pointer files itself. The repository supplies more sources, and git's index is updated after the pull.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """In a git work tree, a TARGET that git tracks means the committed object, and never a published name."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -5,8 +5,6 @@ is, and git's index gets the new stat data (git_index.py). Without that the next
 file that was pulled.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

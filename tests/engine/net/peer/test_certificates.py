@@ -1,7 +1,5 @@
 """An authenticated node holds its key: the format's test vectors, and clients that must be refused."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import datetime

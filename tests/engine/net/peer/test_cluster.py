@@ -1,7 +1,5 @@
 """Only nodes with a cluster's secret are recognised as its members."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Lanes with encoded blocks: bytes arrive unchanged, and a sender stops encoding when that is slower."""
 
-from __future__ import annotations
-
 import io
 import os
 import socket

@@ -1,7 +1,5 @@
 """One contract for everything that carries streams between keys; each carrier runs all of it."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable

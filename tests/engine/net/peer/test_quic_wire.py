@@ -1,7 +1,5 @@
 """QUIC on the wire: it is version 1, works where TCP is blocked, and survives a change of address."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """When a lane wakes, and when it reports what it has verified."""
 
-from __future__ import annotations
-
 import io
 import socket
 from collections.abc import Iterator

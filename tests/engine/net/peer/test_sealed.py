@@ -1,7 +1,5 @@
 """Tickets and sealed blocks: the format's test vectors, and on-path attacks."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A node behind TLS: its routes over https, and pulling from it as from an origin that has a manifest."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Requests share connections and the list of trusted authorities. A shared connection never spoils a response."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

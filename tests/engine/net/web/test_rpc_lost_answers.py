@@ -1,7 +1,5 @@
 """An Ethereum node's answer breaks off: the error names the transaction, and hides the API key in the URL."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -4,8 +4,6 @@ The answers follow Amazon's S3 API reference (HeadObject, "Error responses", "Au
 parameters"), and the sources of keys follow the AWS SDKs' reference guide, "Standardized credential providers".
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

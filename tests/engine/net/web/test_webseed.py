@@ -1,7 +1,5 @@
 """Headers and framing of plain HTTP servers: each answer is read according to RFC 9110 and 9112."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Rules that hold for every route. The tests take the routes from a running node, so a new route is covered."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The HTTP routes that DESIGN.md promises, asked by plain HTTP clients of real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import http.client

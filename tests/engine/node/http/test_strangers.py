@@ -1,7 +1,5 @@
 """Hostile requests: the node trusts none of them, and keeps answering other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """The compiled scheduler decides as the Python that it was compiled from."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

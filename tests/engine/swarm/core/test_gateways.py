@@ -1,7 +1,5 @@
 """Far pieces: one rack member requests them, the others wait for its have, and its failure loses nothing."""
 
-from __future__ import annotations
-
 import pytest
 from sim import IS_LONG
 from sim.scenes import MBIT, in_racks

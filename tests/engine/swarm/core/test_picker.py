@@ -1,7 +1,5 @@
 """Which run is requested from which peer. In the drawings, x is a held piece and a space a missing one."""
 
-from __future__ import annotations
-
 import pytest
 from sim.solo import MANIFEST, PIECE_BYTES, Solo
 

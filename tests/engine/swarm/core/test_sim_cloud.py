@@ -1,7 +1,5 @@
 """Links with a cap on each flow, and machines with several cards, are kept full in simulated time."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

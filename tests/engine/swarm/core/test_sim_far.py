@@ -1,7 +1,5 @@
 """Long links are kept full, in simulated time, with delay and loss."""
 
-from __future__ import annotations
-
 import pytest
 from sim.far import Far
 from sim.solo import MANIFEST, Solo

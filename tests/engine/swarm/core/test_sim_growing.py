@@ -1,7 +1,5 @@
 """A blob spreads while it arrives from its origin. The origin sends one copy, even if nodes die or hang."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """A small run of `make sim`: it completes, the seed determines it, and racks fetch far pieces once."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from sim.large import Large, LargeWorld

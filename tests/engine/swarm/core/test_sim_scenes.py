@@ -1,7 +1,5 @@
 """Swarms in simulated time finish near the physical limit, also under mixed conditions."""
 
-from __future__ import annotations
-
 import os
 from itertools import combinations
 from random import Random

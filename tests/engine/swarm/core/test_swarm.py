@@ -1,7 +1,5 @@
 """How the scheduler reacts to events: haves, grants, requests, silence, lies."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

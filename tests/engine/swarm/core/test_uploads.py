@@ -1,7 +1,5 @@
 """Slots and turns of an uploader."""
 
-from __future__ import annotations
-
 from megalfs.engine.protocol.bitfield import Run
 from megalfs.engine.swarm.core.effects import PeerId
 from megalfs.engine.swarm.core.params import SwarmParams

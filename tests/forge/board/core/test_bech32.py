@@ -1,7 +1,5 @@
 """Keys of Nostr as people copy them, with the examples of NIP-19."""
 
-from __future__ import annotations
-
 import pytest
 
 from megalfs.errors import UsageError

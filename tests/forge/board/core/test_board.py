@@ -1,7 +1,5 @@
 """The board: permission to close, hide and label, which note wins, and withheld notes."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Notes are Nostr events: read as others write them, refused when a bit differs, the same bytes on every node."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

@@ -1,7 +1,5 @@
 """Which notices a bridge sends, and when."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -3,8 +3,6 @@
 The table and the exchange are those of a real node. The simulation chooses which nodes meet, when, and for how long.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

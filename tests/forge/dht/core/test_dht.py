@@ -1,7 +1,5 @@
 """The DHT client's decisions, cards, and the grammar of gittorrent:// URLs."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Ethereum addresses as users type them."""
 
-from __future__ import annotations
-
 import pytest
 
 from megalfs.errors import UsageError

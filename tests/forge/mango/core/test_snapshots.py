@@ -1,7 +1,5 @@
 """The records of mango, and what their readers refuse. tests/real compares the encodings with other libraries."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

@@ -1,7 +1,5 @@
 """Gossip on a virtual clock: it is safe against any message, and every node learns everything."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from sim.gossip_world import INTERVAL_S, START_S, GossipWorld

@@ -1,7 +1,5 @@
 """The pack reader, compared with `git verify-pack -v`."""
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from pathlib import Path

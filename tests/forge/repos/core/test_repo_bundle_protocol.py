@@ -1,7 +1,5 @@
 """A bundle transfer is Request, Start, Chunk, Done. Another order or wrong bytes are refused."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

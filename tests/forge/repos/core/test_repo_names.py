@@ -1,7 +1,5 @@
 """Valid and invalid ids, names, URLs and refs from untrusted peers."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Signed states have one encoding and one signer. Also covers how a client treats all other states."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

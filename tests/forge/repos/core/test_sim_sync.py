@@ -1,7 +1,5 @@
 """Repository sync on a virtual clock: discovery, requests every minute, back-off, new commits, the owner gone."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

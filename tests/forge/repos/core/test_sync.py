@@ -1,7 +1,5 @@
 """The decisions of repository sync, one at a time. tests/forge/repos/core/test_sim_sync.py tests them together."""
 
-from __future__ import annotations
-
 import pytest
 
 from megalfs.engine.protocol.signing import SigningKey

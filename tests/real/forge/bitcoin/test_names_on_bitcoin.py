@@ -1,7 +1,5 @@
 """Names on a real regtest chain (bcoin). A second Bitcoin node mines the blocks of reorganisations."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Notices to a room of a real Matrix server (Synapse), and to a stand-in for Mastodon."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Notes between running nodes are written offline, and reach every node once the network is back."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """What the owner's node does with patches: their refs, their bundles, and noticing a merge."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A patch from its first commit through review to the merge, with the commands of both sides."""
 
-from __future__ import annotations
-
 import struct
 import time
 import zlib

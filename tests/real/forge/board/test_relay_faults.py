@@ -1,7 +1,5 @@
 """The sync with a Nostr relay recovers from faults of the relay and of this machine."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

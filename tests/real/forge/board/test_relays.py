@@ -1,7 +1,5 @@
 """A third-party Nostr relay carries a repository's issues to other programs, and brings their notes back."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Keys, repositories and commits are found through a DHT of 20 libtorrent nodes."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """`gittorrent://` with stock git, `git http-backend` and a real DHT. The server counts the bytes of its packs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

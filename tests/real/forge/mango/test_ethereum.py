@@ -1,7 +1,5 @@
 """Our contract and encodings, compared with Vyper, eth-account, eth-abi and rlp."""
 
-from __future__ import annotations
-
 import ast
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """`mango://` through stock git, with a real Ethereum node (anvil) and a real IPFS node (kubo)."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Machines behind NAT gateways that block inbound connections, with one reachable node between them."""
 
-from __future__ import annotations
-
 import pytest
 from gateways import behind_gateway, capture, change_gateway
 from machines import Lan, Machine, lan

@@ -1,7 +1,5 @@
 """A state or a patch can name any hash. That gives its author no rights over the blob or the commit."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Who gets a repository's refs, notes and bundles after its readers change, or after it is removed."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Repeats tests/forge/repos/test_any_repository.py with each tested version of git."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

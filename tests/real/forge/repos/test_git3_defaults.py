@@ -1,7 +1,5 @@
 """The newest git with the defaults that its Documentation/BreakingChanges.adoc announces for version 3."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import closing

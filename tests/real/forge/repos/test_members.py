@@ -1,7 +1,5 @@
 """A member serves its repositories to its cluster, and a node opens its links only when they are needed."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

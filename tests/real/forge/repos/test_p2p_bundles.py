@@ -1,7 +1,5 @@
 """A large first clone with stock git and real nodes: history from the swarm, newer commits from the owner."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A fake peer that lies: older and forged states, two states at once, truncated and altered bundles."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable

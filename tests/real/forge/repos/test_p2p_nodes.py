@@ -1,7 +1,5 @@
 """Several real nodes: the two-node walk, discovery across relays, and repositories whose owner is gone."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import shutil

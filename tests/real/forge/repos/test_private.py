@@ -1,7 +1,5 @@
 """The owner sets a repository's access list, and every copy enforces it. A node serves what it clones."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import shlex

@@ -1,7 +1,5 @@
 """Stock git over links: a node that serves, clients with a node and without one."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Shared repositories over HTTP: objects, lists, packs, and stock git's clone."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Repositories whose objects are named by SHA-256: shared, cloned, pushed, kept in step, and served over HTTP."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import urllib.request

@@ -1,7 +1,5 @@
 """Shared repositories with other owners, relative submodules, copied homes and moved trackers, with each git."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A team on a real Gitea. Ann and Bob have megalfs; Eve has only git-lfs."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

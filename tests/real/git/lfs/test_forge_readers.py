@@ -1,7 +1,5 @@
 """A node gives a forge's objects to strangers only if the forge does. The forge is a real Gitea."""
 
-from __future__ import annotations
-
 import base64
 import secrets
 import signal

@@ -1,7 +1,5 @@
 """Real git and git-lfs, whose objects come from and go to the swarm."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

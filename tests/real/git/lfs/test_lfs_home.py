@@ -1,7 +1,5 @@
 """A push succeeds once the home node has the objects. The home uses the connection that the pusher opened."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import urllib.request

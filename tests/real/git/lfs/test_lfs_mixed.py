@@ -1,7 +1,5 @@
 """Real git and git-lfs in a team where only some have megalfs, and with a history that began without it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import urllib.request

@@ -1,7 +1,5 @@
 """Stock git with git-lfs over p2p:// remotes: history by links, large files by the swarm, one install."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

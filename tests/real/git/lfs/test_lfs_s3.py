@@ -1,7 +1,5 @@
 """A bucket as a repository's home, on a real S3 server: pushes store objects there, and clones find them."""
 
-from __future__ import annotations
-
 import shutil
 import urllib.request
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Stock git-lfs, without megalfs, against a node; and git-lfs with the agent, which then transfers only chunks."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

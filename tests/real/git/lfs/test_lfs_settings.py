@@ -1,7 +1,5 @@
 """git-lfs and megalfs must treat the same settings alike, in every place where git reads settings."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

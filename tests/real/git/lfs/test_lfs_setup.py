@@ -1,7 +1,5 @@
 """The setup of git-lfs, and the messages for a wrong setup."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import socket

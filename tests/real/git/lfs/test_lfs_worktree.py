@@ -1,7 +1,5 @@
 """`megalfs pull` in a git work tree: files, LFS storage and git's index, without a filter in between."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

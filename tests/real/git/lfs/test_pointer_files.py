@@ -1,7 +1,5 @@
 """`megalfs pull` treats pointers, attributes and the index as git-lfs does, with each tested git."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A successful push has put its objects on the right server, and setup keeps git's files intact."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from pathlib import Path
