@@ -15,7 +15,7 @@
 `pull_async` and `publish_async` are for programs with an event loop. Errors derive from `MegalfsError`. Names that are
 not in `__all__` may change in any release.
 
-Read `library.py` first. `engine/` moves and proves the bytes, `cli/` has the commands, and each other folder has one
+Read `api/` first. `engine/` moves and proves the bytes, `cli/` has the commands, and each other folder has one
 feature. Section 1 of DESIGN.md lists them all.
 """
 
@@ -40,8 +40,7 @@ from megalfs.version import __version__
 
 TYPE_CHECKING = False  # as in `typing`, which takes longer to import than this module
 if TYPE_CHECKING:
-    from megalfs.checkpoints.jobs.directories import Checkpoints
-    from megalfs.hub_downloads import (
+    from megalfs.api.hub_downloads import (
         Tensors,
         hf_hub_download,
         hf_hub_download_async,
@@ -49,18 +48,13 @@ if TYPE_CHECKING:
         snapshot_download,
         snapshot_download_async,
     )
-    from megalfs.library import (
-        Node,
-        PublishedLink,
-        PulledFile,
-        PullSummary,
-        Snapshot,
-        publish,
-        publish_async,
-        pull,
-        pull_async,
-        unpublish,
-    )
+    from megalfs.api.node import Node
+    from megalfs.api.publishing import publish, publish_async, unpublish
+    from megalfs.api.pulling import pull, pull_async
+    from megalfs.checkpoints.directories import Checkpoints
+    from megalfs.engine.protocol.tally import Snapshot
+    from megalfs.engine.publish.publishing import PublishedLink
+    from megalfs.engine.pull.request import PulledFile, PullSummary
     from megalfs.training.following import follow
     from megalfs.training.publisher import Publisher
 
@@ -103,32 +97,36 @@ __all__ = [
 ]
 
 
+# Where the other names are. A module is imported at its first use, since each takes over a millisecond.
+_MODULES = {
+    "api.hub_downloads": (
+        "Tensors",
+        "hf_hub_download",
+        "hf_hub_download_async",
+        "safe_open",
+        "snapshot_download",
+        "snapshot_download_async",
+    ),
+    "api.node": ("Node",),
+    "api.publishing": ("publish", "publish_async", "unpublish"),
+    "api.pulling": ("pull", "pull_async"),
+    "checkpoints.directories": ("Checkpoints",),
+    "engine.protocol.tally": ("Snapshot",),
+    "engine.publish.publishing": ("PublishedLink",),
+    "engine.pull.request": ("PulledFile", "PullSummary"),
+    "training.following": ("follow",),
+    "training.publisher": ("Publisher",),
+}
+
+
 def __getattr__(name: str) -> object:
-    """Imports the slow modules (over a millisecond) on first use."""
+    from importlib import import_module
+
     if name == "dcp":
-        from importlib import import_module
-
         return import_module("megalfs.dcp")
-    if name == "Checkpoints":
-        from megalfs.checkpoints.jobs.directories import Checkpoints
-
-        return Checkpoints
-    if name == "Publisher":
-        from megalfs.training.publisher import Publisher
-
-        return Publisher
-    if name == "follow":
-        from megalfs.training.following import follow
-
-        return follow
-    if name in __all__:
-        from megalfs import library
-
-        if name in library.__all__:
-            return getattr(library, name)
-        from megalfs import hub_downloads
-
-        return getattr(hub_downloads, name)
+    for module, names in _MODULES.items():
+        if name in names:
+            return getattr(import_module(f"megalfs.{module}"), name)
     raise AttributeError(f"module 'megalfs' has no attribute {name!r}")
 
 

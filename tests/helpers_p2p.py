@@ -11,6 +11,7 @@ from pathlib import Path
 
 from processes import READY_S_MAX, Done, Megalfs, Running, may_be_bare, wait_until
 
+from megalfs.cli.forge.repo_list import repo_fields
 from megalfs.config import load
 from megalfs.engine.api import NodeInfo, run_node
 from megalfs.engine.net import reach
@@ -24,7 +25,6 @@ from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError
-from megalfs.forge.commands.repo_list import repo_fields
 from megalfs.forge.helpers.service import repo_layer
 from megalfs.forge.repos.p2p import P2pOptions
 from megalfs.forge.repos.push_log import read_pushes

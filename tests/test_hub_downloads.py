@@ -479,7 +479,7 @@ def test_a_cached_model_loads_while_the_disk_of_the_root_is_full(
     async def fail(*_: object, **__: object) -> None:
         raise SpaceError("no space left on device")
 
-    monkeypatch.setattr("megalfs.hub_downloads.pull_here", fail)
+    monkeypatch.setattr("megalfs.api.hub_downloads.pull_here", fail)
     assert megalfs.snapshot_download("acme/minilm") == str(snapshot)
     assert megalfs.hf_hub_download("acme/minilm", "config.json") == str(snapshot / "config.json")
     hub.add("acme/minilm", FILES | {"config.json": b"[]"})
@@ -492,7 +492,9 @@ def test_a_cached_model_loads_while_the_disk_of_the_root_is_full(
 def test_a_cached_file_shows_no_progress_bar(monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     first, second = io.StringIO(), io.StringIO()
     for shown in (first, second):
-        monkeypatch.setattr("megalfs.hub_downloads._own_bar", lambda shown=shown: partial(tqdm, file=shown))
+        monkeypatch.setattr(
+            "megalfs.api.hub_downloads._own_bar", lambda shown=shown: partial(tqdm, file=shown)
+        )
         megalfs.hf_hub_download("acme/minilm", path)
     assert f"{path}: 100%" in first.getvalue()
     assert not second.getvalue()

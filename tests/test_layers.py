@@ -24,32 +24,26 @@ ENGINE = [
     )
 ]
 BASICS = {"errors", "version", "syntax", "config", "buffers", "cpus", "redact", "on_disk"}
-FEATURES = {"integrations", "catalogs", "hub", "git", "forge", "keep", "checkpoints", "fleet"}
+# The top folders above the engine. Each imports only those before it.
+ORDER = [
+    *("catalogs", "stored", "hub", "git", "forge", "send", "keep", "fleet", "integrations"),
+    *("api", "training", "checkpoints", "dcp", "cli"),
+]
 # For each layer, the layers or single modules that it may import. Unlisted modules import nothing from megalfs.
 ALLOWED = {
     **{layer: {*ENGINE[:place], *BASICS} for place, layer in enumerate(ENGINE)},
+    **{layer: {*ORDER[:place], *ENGINE, *BASICS} for place, layer in enumerate(ORDER)},
     "engine.net": {*ENGINE[:4], *BASICS},
-    "catalogs": {*ENGINE, *BASICS},
-    "hub": {"catalogs", *ENGINE, *BASICS},
+    "stored": {"keep.versions", "catalogs", *ENGINE, *BASICS},
     "git": {"forge.for_lfs", *ENGINE, *BASICS},
     "forge": {"git", *ENGINE, *BASICS},
     "send": {*ENGINE, *BASICS},
-    "keep": {"catalogs", "hub", *ENGINE, *BASICS},
-    "checkpoints": {"keep", *ENGINE, *BASICS},
-    "fleet": {"checkpoints", "keep", "hub", *ENGINE, *BASICS},
-    "integrations": {"catalogs", "hub", "git", *ENGINE, *BASICS},
-    "cli": {*FEATURES, "send", "training", *ENGINE, *BASICS},
-    "library": {*FEATURES, *ENGINE, *BASICS},
-    "hub_downloads": {"library", "hub", *ENGINE, *BASICS},
-    "training": {"library", "hub", "keep", "checkpoints", "fleet", *ENGINE, *BASICS},
-    "jobs": {"training", "library", "checkpoints", *ENGINE, *BASICS},
-    "dcp": {"jobs", "library", "checkpoints", *ENGINE, *BASICS},
     "config": {"syntax", "errors", "on_disk"},
     "syntax": {"errors", "redact"},
     "cpus": {"errors"},
     "errors": {"redact"},
     "__main__": {"cli"},
-    "__init__": {"jobs", "library", "hub_downloads", "training", "errors", "version"},
+    "__init__": {*ORDER, *ENGINE, "errors", "version"},
 }
 # I/O, clocks, threads, randomness and logging are forbidden in code that a simulation must run.
 IMPURE = {
@@ -71,10 +65,6 @@ def name_of(path: Path) -> str:
 
 def layer_of(name: str) -> str:
     parts = name.split(".")
-    if parts[:2] == ["forge", "commands"]:
-        return "cli"
-    if parts[:2] == ["checkpoints", "jobs"]:
-        return "jobs"
     return ".".join(parts[: 2 if parts[0] == "engine" else 1])
 
 
@@ -127,7 +117,7 @@ def test_imports_point_inward(modules: list[Module]) -> None:
         for line, name in imports:
             imported = name.removeprefix("megalfs.")
             if name.startswith("megalfs_ext"):
-                assert layer not in {*BASICS, "library", "hub_downloads", "__init__"}, f"{path}:{line}"
+                assert layer not in {*BASICS, "api", "__init__"}, f"{path}:{line}"
             elif (
                 imported != name
                 and imported in known

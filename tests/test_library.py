@@ -186,7 +186,7 @@ def test_pull_takes_what_publish_returns(home: Path) -> None:
         assert not node.address.startswith("0.0.0.0")
         published = megalfs.publish("plan.bin")
         for number, target in enumerate((published, published.link, [published])):
-            megalfs.pull(target, f"got{number}", peers=[node.address], root=home / "other", share=False)
+            megalfs.pull(target, f"got{number}", peer=[node.address], root=home / "other", share=False)
             assert (home / f"got{number}").read_bytes() == b"plan"
         assert megalfs.unpublish("plan.bin") == [home / "plan.bin"]
         assert ask(node.address, f"/v1/file/{published.oid}").status == 404

@@ -72,7 +72,7 @@ def test_a_pull_ends_while_the_names_of_other_peers_are_unresolved(home, monkeyp
     with megalfs.Node("model.bin", listen="127.0.0.1:0", root="seeder") as node:
         peers = [node.address, *(f"gpu{number}.example:7427" for number in range(40))]
         try:
-            asyncio.run(megalfs.pull_async(node.links[0], "got", peers=peers, root="ann"))
+            asyncio.run(megalfs.pull_async(node.links[0], "got", peer=peers, root="ann"))
             assert not answered
         finally:
             may_answer.set()

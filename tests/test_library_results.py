@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import megalfs
-from megalfs.library import listed, settings_with
+from megalfs.api.arguments import listed, settings_with
 
 
 @pytest.fixture(autouse=True)
@@ -21,7 +21,11 @@ def own_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_parts_of_a_link_are_arguments(tmp_path: Path) -> None:
     published = megalfs.publish(tmp_path / "run", name="run")
     link = published.link
-    assert listed(link.key, link.peers, Path("logs")) == (str(link.key), *map(str, link.peers), "logs")
+    assert listed(link.key) + listed(link.peers) + listed(Path("logs")) == (
+        str(link.key),
+        *map(str, link.peers),
+        "logs",
+    )
     assert megalfs.unpublish(published) == [tmp_path / "run" / "w"]
 
 
@@ -40,13 +44,12 @@ def test_none_is_an_option_that_was_not_given(tmp_path: Path) -> None:
     assert (tmp_path / "copy" / "None").read_text() == "n"
 
 
-@pytest.mark.parametrize("name", ["reader", "readers"])
-def test_a_reader_of_none_publishes_nothing(tmp_path: Path, name: str) -> None:
+def test_a_reader_of_none_publishes_nothing(tmp_path: Path) -> None:
     """`reader=os.environ.get("KEY")` must not make a file public."""
     with pytest.raises(megalfs.UsageError):
-        megalfs.publish(tmp_path / "run", **{name: None})
+        megalfs.publish(tmp_path / "run", reader=None)
     with pytest.raises(megalfs.UsageError):
-        asyncio.run(megalfs.publish_async(tmp_path / "run", **{name: None}))
+        asyncio.run(megalfs.publish_async(tmp_path / "run", reader=None))
 
 
 def test_exclude_may_be_a_generator(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ import secrets
 from collections import defaultdict
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -141,9 +141,9 @@ class Shelf(Struct, frozen=True):
 
 def remove_staged(store: Store, paths: Sequence[Path]) -> None:
     """Removes staged files, and forgets the blobs that have no other file. Blocks."""
-    for start in range(0, len(paths), GROUP_FILES):
+    for batch in batched(paths, GROUP_FILES, strict=False):
         with suppress(MegalfsError, OSError), store.index.change():
-            for path in paths[start : start + GROUP_FILES]:
+            for path in batch:
                 _remove(store, path)
 
 

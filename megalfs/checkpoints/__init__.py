@@ -1,8 +1,6 @@
-"""Checkpoints: the versions of a training run, with each file on several machines of a cluster.
+"""The part of checkpoints that runs in a training job. Read `saving.py` first.
 
-A *run* is a name with its versions. A *save* is one attempt to write a version, and a *commit* makes it one. A *holder*
-is a machine that has some of its files. A *pin* keeps a version for good.
-
-`core/` has the rules; read `core/freeing.py` first. `holders.py` asks the machines, `answers.py` answers, and
-`service.py` repairs. `jobs/` runs in the trainer's process.
+A *job* is one program with all its *ranks*, and the *coordinator* is the rank that decides for all. `saving.py` and
+`restoring.py` serve both doors: `megalfs.Checkpoints` in `directories.py`, and `megalfs.dcp`. Only the
+callbacks and the `Ranks` of a distributed job import a framework.
 """

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from megalfs.syntax.node_address import NodeAddress
     from megalfs.syntax.node_key import NodeKey
 
-    # What `add_subparsers` returns; argparse has no public name for it.
-    type Commands = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001 - see above
+# What `add_subparsers` returns; argparse has no public name for it.
+type Commands = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001 - see above
 
 
 def add_common(parser: argparse.ArgumentParser, *, is_main: bool = False) -> None:

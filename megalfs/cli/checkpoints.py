@@ -25,7 +25,7 @@ def cluster_checkpoints(context: Context, names: Collection[str] = ()) -> list[d
     from megalfs.cli.cluster_calls import ask_cluster
 
     async def work(node: PeerNode) -> dict[str, Any]:
-        from megalfs.checkpoints.counting import all_counted
+        from megalfs.stored.counting import all_counted
 
         return await all_counted(node, names)
 
@@ -49,7 +49,7 @@ def checkpoint_warnings(versions: Sequence[dict[str, Any]]) -> list[str]:
 
 def is_checkpoint(context: Context, store: Store, target: str) -> bool:
     """Whether this machine holds saves of a name."""
-    from megalfs.checkpoints.saves import Saves
+    from megalfs.stored.saves import Saves
 
     with suppress(MegalfsError, UnicodeError):
         return bool(Saves(store, context.settings()).ids(target))
@@ -112,8 +112,8 @@ def pin_checkpoints(context: Context, targets: Sequence[str], *, is_pinned: bool
 def _pin(context: Context, name: str, revision: str, *, is_pinned: bool) -> dict[str, Any]:
     from msgspec import to_builtins
 
-    from megalfs.checkpoints.counting import PIN_PATH, WantedPin, pin
     from megalfs.cli.cluster_calls import ask_cluster
+    from megalfs.stored.counting import PIN_PATH, WantedPin, pin
 
     wanted = WantedPin(name, revision, is_pinned)
     return ask_cluster(context, PIN_PATH, to_builtins(wanted), lambda node: pin(node, wanted))
@@ -132,14 +132,14 @@ def _unpin_here(context: Context, oid: str) -> bool:
 
 def collect_checkpoints(context: Context, store: Store, report: GcReport) -> None:
     """For `gc`: frees this machine's killed saves and withdrawn runs. It asks the cluster for pins first."""
-    from megalfs.checkpoints.saves import Saves
+    from megalfs.stored.saves import Saves
 
     saves = Saves(store, context.settings())
     if not (context.settings().cluster_secret and (books := saves.books())):
         return
-    from megalfs.checkpoints.holders import Holders
-    from megalfs.checkpoints.tidying import fates_here
     from megalfs.engine.cluster.errands import Errands
+    from megalfs.stored.holders import Holders
+    from megalfs.stored.tidying import fates_here
 
     with Errands(store, context.settings()) as errands:
         for name in (each.name for each in books):

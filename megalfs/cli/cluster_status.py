@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -66,8 +67,8 @@ async def _survey(node: PeerNode) -> _Survey:
     trackers = {each: endpoint_of(each) for each in node.settings.trackers}
     endpoints = list(dict.fromkeys([*trackers.values(), *(await Members.of(node.naming).everyone())[0]]))
     keys: dict[HostPort, NodeKey] = {}
-    for at in range(0, len(endpoints), AT_ONCE):
-        answers = await ask_all(node.peers, endpoints[at : at + AT_ONCE], key_at)
+    for batch in batched(endpoints, AT_ONCE, strict=False):
+        answers = await ask_all(node.peers, batch, key_at)
         keys |= {endpoint: key for endpoint, key in answers.items() if not isinstance(key, MegalfsError)}
     members = {key: str(endpoint) for endpoint, key in keys.items() if node.cluster.has(key)}
     names: dict[str, str] = {}

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from megalfs.checkpoints.saves import Saves
 from megalfs.cli.checkpoints import CHECKPOINT_HEADS, checkpoint_row, cluster_checkpoints
 from megalfs.cli.readers import Readership
 from megalfs.cli.ui import age_text, count_text, path_text, share_text, size_text
@@ -30,6 +29,7 @@ from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.cache.search import models_in
 from megalfs.keep.core.keep import VERSIONS, typed_name
 from megalfs.keep.versions import recorded_versions
+from megalfs.stored.saves import Saves
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence

@@ -57,11 +57,11 @@ FAMILIES = {
     "cli.persona": ("persona",),
     "cli.config": ("config",),
     "cli.lfs": ("lfs",),
-    "forge.commands.repo": ("repo",),
-    "forge.commands.issue": ("issue",),
-    "forge.commands.patch": ("patch",),
+    "cli.forge.repo": ("repo",),
+    "cli.forge.issue": ("issue",),
+    "cli.forge.patch": ("patch",),
     "cli.petnames": ("name",),
-    "forge.commands.mango": ("mango",),
+    "cli.forge.mango": ("mango",),
     "cli.guide": ("help", "completion"),
 }
 _COMMON_FLAG = re.compile(r"-[qv]+|--(quiet|verbose|json|debug|(root|persona)=.*)")

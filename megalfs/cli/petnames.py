@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 
 from megalfs import on_disk
 from megalfs.cli.arguments import KeyName, add_command, add_group, word
+from megalfs.cli.forge import name_registry
 from megalfs.errors import NotFoundError, PolicyError, UsageError
-from megalfs.forge.commands import name_registry
 
 if TYPE_CHECKING:
     from contextlib import closing

@@ -216,10 +216,10 @@ def _serve(
 
 def _services(context: Context, *, is_tracker: bool, has_links: bool) -> list[ServiceFactory]:
     from megalfs.catalogs.aliases import AliasService
-    from megalfs.checkpoints.service import CheckpointService
     from megalfs.fleet.service import FleetService
     from megalfs.fleet.versions import VersionsService
     from megalfs.git.lfs.service import git_services
+    from megalfs.stored.service import CheckpointService
 
     return [
         *(_links(context) if has_links else git_services()),

@@ -5,7 +5,7 @@
 
 It needs torch, which megalfs does not install.
 
-Read `writer.py` first, and then `reader.py`. Both leave the copies and commits to `megalfs/checkpoints/`.
+Read `writer.py` first, and then `reader.py`. Both leave the copies and commits to `megalfs/stored/`.
 """
 
 from megalfs.dcp.reader import Reader

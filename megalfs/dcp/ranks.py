@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from torch.distributed.checkpoint import CheckpointException
 from torch.distributed.checkpoint.utils import _DistWrapper
 
-from megalfs.checkpoints.jobs.machine import StrPath
+from megalfs.checkpoints.machine import StrPath
 from megalfs.errors import UsageError
 
 METADATA = ".metadata"  # torch's name

@@ -9,16 +9,16 @@ from torch.distributed._shard._utils import narrow_tensor_by_index
 from torch.distributed.checkpoint import LoadPlan, LoadPlanner, Metadata, StorageReader
 from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 
-from megalfs.checkpoints.choosing import Chosen, Wish
-from megalfs.checkpoints.jobs.group import all_do, hear_coordinator
-from megalfs.checkpoints.jobs.machine import StrPath
-from megalfs.checkpoints.jobs.restoring import Restoring, chosen_for
-from megalfs.checkpoints.reading import Span
+from megalfs.api.arguments import seconds_of
+from megalfs.checkpoints.group import all_do, hear_coordinator
+from megalfs.checkpoints.machine import StrPath
+from megalfs.checkpoints.restoring import Restoring, chosen_for
 from megalfs.dcp.ranks import METADATA, CallersRanks, refuse_id
 from megalfs.dcp.values import load_metadata, load_value
 from megalfs.engine.protocol.names import parse_name
 from megalfs.errors import PolicyError, UsageError
-from megalfs.library import seconds_of
+from megalfs.stored.choosing import Chosen, Wish
+from megalfs.stored.reading import Span
 from megalfs.syntax.urls import parse_s3_url
 
 

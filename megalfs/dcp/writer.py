@@ -21,16 +21,16 @@ from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 from torch.distributed.checkpoint.staging import BlockingAsyncStager
 from torch.distributed.checkpoint.storage import WriteResult
 
-from megalfs.checkpoints.core.lineage import Turn
-from megalfs.checkpoints.jobs.machine import StrPath
-from megalfs.checkpoints.jobs.memory import next_turn
-from megalfs.checkpoints.jobs.saving import Saving, about, terms_of
-from megalfs.checkpoints.jobs.uploads import uploads_of
+from megalfs.checkpoints.machine import StrPath
+from megalfs.checkpoints.memory import next_turn
+from megalfs.checkpoints.saving import Saving, about, terms_of
+from megalfs.checkpoints.uploads import uploads_of
 from megalfs.dcp.ranks import METADATA, CallersRanks, refuse_id
 from megalfs.dcp.values import load_metadata, load_value
 from megalfs.engine.disk.files import write_atomic
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.errors import PolicyError, UsageError
+from megalfs.stored.core.lineage import Turn
 
 FIRST_FILE_BYTES = 8 << 20  # the first files are short, so that the link has work early
 FILE_BYTES = 256 << 20

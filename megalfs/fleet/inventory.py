@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import batched
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct, to_builtins
@@ -231,8 +232,7 @@ def _names(node: PeerNode, offers: Sequence[_Offer], machines: dict[NodeKey, str
 async def _count_copies(
     members: Members, endpoints: Sequence[HostPort], own: Inventory, rows: Sequence[Row]
 ) -> None:
-    for at in range(0, len(rows), BLOBS_AT_ONCE):
-        some = rows[at : at + BLOBS_AT_ONCE]
+    for some in batched(rows, BLOBS_AT_ONCE, strict=False):
         wanted = _WantedCopies([(bytes.fromhex(each.oid), each.kind) for each in some])
         for reply in await members.ask_each(endpoints, COPIES, wanted, own.copies):
             for row, size in zip(some, reply.found.sizes, strict=False):

@@ -17,7 +17,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs import on_disk
-from megalfs.checkpoints.counting import all_counted
 from megalfs.engine.disk.files import write_atomic
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.net.socks import host_name
@@ -50,6 +49,7 @@ from megalfs.fleet.waiting import Waiting
 from megalfs.keep.core.keep import has_publisher
 from megalfs.keep.core.lease import BEHIND_PATH, LastStep
 from megalfs.keep.jobs import JOB, JobAnswers
+from megalfs.stored.counting import all_counted
 from megalfs.syntax.node_key import NodeKey
 from megalfs.syntax.sources import endpoint_of
 from megalfs.version import __version__

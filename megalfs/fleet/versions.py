@@ -15,7 +15,6 @@ from aiohttp import web
 from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
-from megalfs.checkpoints.counting import Counted, counted, look_at
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.names.core.ruling import Signers
@@ -38,6 +37,7 @@ from megalfs.engine.swarm.calls import Asker, Digest32
 from megalfs.errors import MegalfsError
 from megalfs.fleet.inventory import INVENTORY_PATH, Inventory, cluster_inventory, has_whole
 from megalfs.keep.core.keep import VERSIONS
+from megalfs.stored.counting import Counted, counted, look_at
 
 if TYPE_CHECKING:
     from megalfs.engine.net.peer.session import Session

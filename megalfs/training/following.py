@@ -14,6 +14,7 @@ from pathlib import PosixPath
 import msgspec
 from msgspec.structs import replace
 
+from megalfs.api.arguments import Texts, listed, listed_keys, root_of, seconds_of, settings_with
 from megalfs.engine.disk.files import nonce
 from megalfs.engine.node.local_node import check_service, post_machine, post_node, running_node
 from megalfs.engine.protocol.health import Kept
@@ -30,14 +31,6 @@ from megalfs.errors import (
 )
 from megalfs.keep.core.keep import parse_kept_name
 from megalfs.keep.core.lease import FOLLOW_PATH, LEASE_S, FollowAnswer, FollowRequest
-from megalfs.library import (
-    Texts,
-    listed,
-    listed_keys,
-    root_of,
-    seconds_of,
-    settings_with,
-)
 from megalfs.training.node import KeepingNode
 
 log = logging.getLogger(__name__)

@@ -7,12 +7,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from megalfs.api.arguments import settings_with
+from megalfs.api.node import Node
 from megalfs.config import proxies
 from megalfs.engine.store.root import Root
-from megalfs.library import (
-    Node,
-    settings_with,
-)
 from megalfs.syntax.hostport import HostPort
 
 if TYPE_CHECKING:
@@ -23,11 +21,11 @@ class KeepingNode(Node):
     """A node that also keeps names, as that of `megalfs node start` does."""
 
     def _services(self) -> list[ServiceFactory]:
-        from megalfs.checkpoints.service import CheckpointService
         from megalfs.fleet.service import FleetService
         from megalfs.fleet.versions import VersionsService
         from megalfs.hub.pull.target import HfAccess
         from megalfs.keep.keeper import Keeper
+        from megalfs.stored.service import CheckpointService
 
         access = HfAccess.of(os.environ, self._settings.hub_upstream, proxies=proxies(os.environ))
         return [

@@ -16,6 +16,17 @@ from typing import TYPE_CHECKING, Any, Literal, Self, overload
 import msgspec
 
 from megalfs import on_disk
+from megalfs.api.arguments import (
+    Texts,
+    listed,
+    listed_keys,
+    path_of,
+    readers_of,
+    root_of,
+    seconds_of,
+    settings_with,
+    store_of,
+)
 from megalfs.cpus import cores
 from megalfs.engine.cluster.signers import signer_for
 from megalfs.engine.disk.os_errors import map_os_errors
@@ -27,7 +38,7 @@ from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.protocol.remarks import parse_message, parse_step
 from megalfs.engine.publish.live import hand_snapshots
 from megalfs.engine.publish.name_readers import readers_of_name
-from megalfs.engine.publish.publishing import publish_link
+from megalfs.engine.publish.publishing import PublishedLink, publish_link
 from megalfs.engine.publish.staged_step import StagedStep, staging
 from megalfs.engine.publish.start_model import other_names_warning
 from megalfs.engine.store.root import Root
@@ -37,18 +48,6 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.keep.core.lease import BEHIND_PATH, LastStep
-from megalfs.library import (
-    PublishedLink,
-    Texts,
-    listed,
-    listed_keys,
-    path_of,
-    readers_of,
-    root_of,
-    seconds_of,
-    settings_with,
-    store_of,
-)
 from megalfs.syntax.hostport import HostPort
 from megalfs.training.node import KeepingNode
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from megalfs.checkpoints.jobs import progress
+from megalfs.checkpoints import progress
 from megalfs.cli.fleet import _progress_line, _show_lists
 from megalfs.cli.keep import progress_line
 from megalfs.cli.layout import table, width_of, wrapped

@@ -1,4 +1,4 @@
-"""Machines that save checkpoints by the rules of `checkpoints/core/`. A save pauses after each of its steps.
+"""Machines that save checkpoints by the rules of `stored/core/`. A save pauses after each of its steps.
 
 The world also keeps the truth that no machine has: each version's parent, and every word that a person has said.
 """
@@ -8,9 +8,9 @@ from random import Random
 
 from msgspec.structs import replace
 
-from megalfs.checkpoints.core.freeing import Pin, Run, fates, merged
-from megalfs.checkpoints.core.lineage import Commit, Named, Turn, save_id, succession
-from megalfs.checkpoints.core.placing import Holder, copies_of, place
+from megalfs.stored.core.freeing import Pin, Run, fates, merged
+from megalfs.stored.core.lineage import Commit, Named, Turn, save_id, succession
+from megalfs.stored.core.placing import Holder, copies_of, place
 
 COPIES = 2
 

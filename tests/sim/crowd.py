@@ -6,14 +6,14 @@ from contextlib import AsyncExitStack
 
 from nodes import keeper, place, running, url
 
-from megalfs.checkpoints import committing
-from megalfs.checkpoints.committing import About, Intent, Terms
-from megalfs.checkpoints.core.lineage import Turn
-from megalfs.checkpoints.saves import Saves
-from megalfs.checkpoints.service import CheckpointService
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.swarm.calls import Calls
 from megalfs.engine.swarm.peers import Peers
+from megalfs.stored import committing
+from megalfs.stored.committing import About, Intent, Terms
+from megalfs.stored.core.lineage import Turn
+from megalfs.stored.saves import Saves
+from megalfs.stored.service import CheckpointService
 from megalfs.syntax.hostport import HostPort
 
 UNBORN = 1  # the port of the members that the tracker lists

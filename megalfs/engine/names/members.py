@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import batched
 from random import SystemRandom
 from typing import TYPE_CHECKING
 
@@ -178,8 +179,8 @@ class Members:
             return Reply(endpoint, session.key, await naming.calls.ask_session(session, service, wanted))
 
         replies: list[Reply[Found]] = []
-        for at in range(0, len(endpoints), AT_ONCE):
-            some, has_enough = endpoints[at : at + AT_ONCE], is_optional or bool(replies)
+        for some in batched(endpoints, AT_ONCE, strict=False):
+            has_enough = is_optional or bool(replies)
             for endpoint, answer in (await ask_all(naming.peers, some, ask, is_optional=has_enough)).items():
                 if not isinstance(answer, MegalfsError):
                     replies.append(answer)

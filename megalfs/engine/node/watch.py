@@ -11,6 +11,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import batched
 from pathlib import Path
 
 from msgspec import Struct
@@ -167,8 +168,8 @@ class Watch:
 
     async def _hash_all(self, suspects: Sequence[Oid]) -> None:
         hashed: dict[Oid, FileState] = {}
-        for start in range(0, len(suspects), FILES_MAX):
-            for blobs in await asyncio.to_thread(self._groups, suspects[start : start + FILES_MAX]):
+        for batch in batched(suspects, FILES_MAX, strict=False):
+            for blobs in await asyncio.to_thread(self._groups, batch):
                 hashed |= (news := await self._hash(blobs))
                 if len(suspects) <= LOGGED_FILES_MAX:
                     await self._tell(news)
@@ -237,8 +238,8 @@ class Watch:
         from megalfs.engine.store.holdings import without_evicted  # a pull needs none of its modules
 
         paths, oids = {}, list(news)
-        for start in range(0, len(oids), FILES_MAX):
-            for blob in self._store.blobs(oids[start : start + FILES_MAX]):
+        for batch in batched(oids, FILES_MAX, strict=False):
+            for blob in self._store.blobs(batch):
                 left = without_evicted(self._store, blob, self._owner()).places
                 if left and (news[blob.oid] is not FileState.MISSING or state_of(blob) is FileState.MISSING):
                     paths[blob.oid] = left[0].path

@@ -69,7 +69,6 @@ _DATA = struct.Struct(">IIQ")
 _REJECT = struct.Struct(">IIB")
 _ORIGIN = struct.Struct(">BQ")
 _RATE_BITS = 40  # the higher bits hold the turn
-_HELLO_END_BYTES = 2  # `decodes` again, and a 1. A hello of 0.1.0 ends before them
 
 DATA_FRAME_BYTES = _HEAD.size + DIGEST_BYTES + _DATA.size
 """Length of a whole `Data` frame: a data connection may read exactly this much, then the raw bytes."""
@@ -279,14 +278,14 @@ def _read_hello(payload: _Payload) -> Hello:
         number=payload.number(_U32),
         secret=payload.take(SECRET_BYTES),
         decodes=payload.boolean(),
-        cluster=payload.take(SECRET_BYTES) if payload.left else bytes(SECRET_BYTES),
-        path=payload.text() if payload.left else "",
-        is_outdated=payload.left < _HELLO_END_BYTES,
+        cluster=payload.take(SECRET_BYTES),
+        path=payload.text(),
     )
-    rest = payload.rest()[_HELLO_END_BYTES:]  # a later version may add fields
-    more = rest[2:][: sum(rest[1:2]) * SECRET_BYTES]  # the proofs of further secrets
-    more = more[: len(more) - len(more) % SECRET_BYTES]
-    return replace(hello, lanes_max=sum(rest[:1]), cluster=hello.cluster + more)
+    payload.take(2)  # `decodes` again, and a 1
+    lanes_max = payload.u8()
+    further_proofs = payload.take(payload.u8() * SECRET_BYTES) if payload.left else b""
+    payload.rest()  # a later version may add fields
+    return replace(hello, lanes_max=lanes_max, cluster=hello.cluster + further_proofs)
 
 
 def _read_join(payload: _Payload) -> Join:

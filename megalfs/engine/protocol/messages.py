@@ -34,8 +34,7 @@ class Hello(Struct, frozen=True, gc=False):
         cluster: proves membership, by 32 bytes for each secret (`engine/net/peer/cluster.py`).
         number, secret: set by the accepting node. Lane tickets are derived from them (`engine/net/peer/sealed.py`).
         decodes: the sender accepts compressed weights (`engine/net/peer/encoded.py`).
-        is_outdated: the frame was too short, so the sender runs 0.1.0. Such a node is refused.
-        lanes_max: the lanes that the sender can afford. 0 if it knows neither `Widen` nor `EndLane`.
+        lanes_max: the lanes that the sender can afford.
     """
 
     instance: bytes
@@ -48,8 +47,7 @@ class Hello(Struct, frozen=True, gc=False):
     number: int = 0
     secret: bytes = bytes(32)
     decodes: bool = False
-    is_outdated: bool = False
-    lanes_max: int = 0
+    lanes_max: int = 1
 
 
 class Join(Struct, frozen=True, gc=False):

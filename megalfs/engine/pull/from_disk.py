@@ -5,6 +5,7 @@ import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
+from itertools import batched
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -93,9 +94,9 @@ class FromDisk:
         This replaces `settle` for most files of a repeated pull, and takes no write lock.
         """
         index = self._store.index
-        for start in range(0, len(jobs), BLOBS_MAX):
+        for batch in batched(jobs, BLOBS_MAX, strict=False):
             self.stop.go_on()
-            by_path = {os.fsencode(job.target): job for job in jobs[start : start + BLOBS_MAX]}
+            by_path = {os.fsencode(job.target): job for job in batch}
             for path, oid, stamp in index.good_files(list(by_path)):
                 job = by_path[path]
                 with suppress(OSError):

@@ -4,6 +4,7 @@ A transaction rewrites the record of each blob that it changes, and a record lis
 have thousands of equal files, such as labels or empty files. So equal files go together, and more of them fit a batch.
 """
 
+from itertools import batched
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -24,8 +25,7 @@ def batches[T](files: Iterable[T], oid_of: Callable[[T], Oid]) -> Iterator[list[
     batch: list[T] = []
     blobs = 0
     for equal in by_oid.values():
-        for start in range(0, len(equal), FILES_MAX):
-            some = equal[start : start + FILES_MAX]
+        for some in batched(equal, FILES_MAX, strict=False):
             if blobs == BLOBS_MAX or len(batch) + len(some) > FILES_MAX:
                 yield batch
                 batch, blobs = [], 0

@@ -9,6 +9,7 @@ import threading
 from collections import OrderedDict
 from contextlib import suppress
 from functools import cached_property
+from itertools import batched
 from typing import TYPE_CHECKING
 
 from megalfs.engine.disk.mounts import hangs
@@ -102,8 +103,7 @@ class Manifests:
 
     def _each_encoded(self, wanted: Sequence[tuple[ManifestId, Oid]]) -> Iterator[tuple[ManifestId, bytes]]:
         """As `encoded`, for thousands. Those that cannot be read are left out."""
-        for start in range(0, len(wanted), READ_AT_ONCE):
-            some = wanted[start : start + READ_AT_ONCE]
+        for some in batched(wanted, READ_AT_ONCE, strict=False):
             logged = self._index.manifests.logged(manifest_id for manifest_id, _ in some)
             for manifest_id, oid in some:
                 encoded = logged.get(manifest_id.raw, b"")

@@ -4,7 +4,7 @@ An index of release 0.1.0 lacks them. The trigger notes the blobs that are forgo
 """
 
 import time
-from itertools import chain, repeat
+from itertools import batched, chain, repeat
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
@@ -135,7 +135,7 @@ def take_records(
 def select_in(connection: Connection, query: str, values: Sequence[bytes]) -> list[tuple[Any, ...]]:
     """The rows of a query whose `{}` stands for any number of values."""
     rows = []
-    for start in range(0, len(values), _VALUES_MAX):
-        some = list(map(_blob, values[start : start + _VALUES_MAX]))
+    for batch in batched(values, _VALUES_MAX, strict=False):
+        some = list(map(_blob, batch))
         rows += connection.execute(query.format(",".join("?" * len(some))), some).fetchall()
     return rows

@@ -14,7 +14,6 @@ from megalfs.engine.swarm.calls import OwnNodeError
 from megalfs.engine.swarm.troubles import Troubles
 from megalfs.errors import (
     NotAuthorisedError,
-    PolicyError,
     TemporaryError,
 )
 from megalfs.syntax.node_key import NodeKey
@@ -24,7 +23,6 @@ log = logging.getLogger(__name__)
 # A node that sent wrong bytes is banned for this long; after a restart of either side it may try again.
 BAN_S = 600.0
 KEYS_MET_MAX = 10_000
-OUTDATED = "a node of megalfs 0.1.0 cannot talk to this version; upgrade that node"
 
 
 class Admission:
@@ -70,10 +68,6 @@ class Admission:
         """
         if (peer, hello.instance) == (self._key, self._instance):
             raise OwnNodeError("this is our own node")
-        if hello.is_outdated:
-            if host is not None:  # else the caller reports it
-                self._troubles.say(f"refused {host or peer}: {OUTDATED}")
-            raise PolicyError(OUTDATED)
         now = self._loop.time()
         self._banned = {banned: until for banned, until in self._banned.items() if until > now}
         if peer in self._banned or (peer, hello.instance) in self._banned:

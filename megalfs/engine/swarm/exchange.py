@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from itertools import batched
 
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.net.peer.session import Session
@@ -52,8 +53,8 @@ class Exchange:
             # A new peer already knows the peers that joined before it.
             later = newcomers[newcomers.index(session) + 1 :] if session in newcomers else newcomers
             here = [other for other in later if PeerId(other.id) in self._members.sessions]
-            for at in range(0, len(here), EXCHANGED_PEERS_MAX):
-                self._tell(session, here[at : at + EXCHANGED_PEERS_MAX])
+            for batch in batched(here, EXCHANGED_PEERS_MAX, strict=False):
+                self._tell(session, batch)
 
     def _tell(self, session: Session, others: Iterable[Session]) -> None:
         """Sends a peer the addresses of other dialable peers, up to the limit of one message."""

@@ -396,8 +396,8 @@ class Lanes:
             self._failed(session, state.path, state.opened_at, str(error or "closed its lanes"))
         self.arrange(session)
         if isinstance(lane, ReceiveLane) and not lane.is_finished:
-            if session.hello.lanes_max:  # on a dead path, the sender would notice only after minutes
-                session.send(EndLane(state.ticket.count, is_broken=True))
+            # On a dead path, the sender would notice only after minutes.
+            session.send(EndLane(state.ticket.count, is_broken=True))
             if not any(each.is_shut for each in session.receive_lanes.values()):
                 for swarm in self._swarms_of(session):
                     swarm.interrupted(session)

@@ -88,7 +88,7 @@ class Widening:
         self._tell_all(self._loop.time())
 
     def _use(self, session: Session) -> _Use | None:
-        if not (session.hello.lanes_max and session.is_direct):
+        if not session.is_direct:
             return None
         if (use := self._used.get(session)) is None:
             use = self._used[session] = _Use(self._loop.time())

@@ -9,6 +9,7 @@ import re
 from binascii import unhexlify
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -99,8 +100,8 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
 
         collect_snapshots(store, report.remove, is_dry=is_dry)
     blobs = store.blobs()
-    for start in range(0, len(blobs), FORGOTTEN_AT_ONCE):
-        if oids := [blob.oid for blob in blobs[start : start + FORGOTTEN_AT_ONCE] if _has_losses(blob)]:
+    for batch in batched(blobs, FORGOTTEN_AT_ONCE, strict=False):
+        if oids := [blob.oid for blob in batch if _has_losses(blob)]:
             with _deciding(store, report):
                 for blob in store.blobs(oids):
                     _forget_gone_files(store, blob, report)

@@ -7,7 +7,7 @@ Each step can be repeated, and changes a path only while that has the file which
 import logging
 import os
 from contextlib import closing, suppress
-from itertools import groupby
+from itertools import batched, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -129,9 +129,9 @@ def _finish(store: Store, path: Path, journal: _Journal) -> dict[bytes, Oid]:
         with suppress(FileNotFoundError), closing(Directory(top)) as directory:
             for _, steps in groupby(journal.steps, lambda step: step.path.rpartition(b"/")[0]):
                 _change(directory, list(steps))
-        for start in range(0, len(journal.steps), BLOBS_MAX):
+        for batch in batched(journal.steps, BLOBS_MAX, strict=False):
             with store.index.writing():
-                moved |= _record_small(store, batch := journal.steps[start : start + BLOBS_MAX])
+                moved |= _record_small(store, batch)
                 for step in (step for step in batch if step.path not in moved):
                     _record(store, step)
         path.unlink(missing_ok=True)

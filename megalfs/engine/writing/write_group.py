@@ -8,6 +8,7 @@ import os
 import stat
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -82,13 +83,9 @@ def write_group(
     for file in files:
         by_directory.setdefault(str(file.target).rpartition("/")[0], []).append(file)
     directories = list(by_directory.values())
-    for start in range(0, len(directories), DIRECTORIES_MAX):
+    for batch in batched(directories, DIRECTORIES_MAX, strict=False):
         with ExitStack() as held:
-            parts = [
-                part
-                for each in directories[start : start + DIRECTORIES_MAX]
-                for part in _hold(each, held, errors)
-            ]
+            parts = [part for each in batch for part in _hold(each, held, errors)]
             paths = [f"{part.directory}/{part.name}" for part in parts]
             try:
                 with journal(store.root, paths), map_os_errors("cannot sync what was pulled"):

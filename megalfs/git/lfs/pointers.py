@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import batched
 from pathlib import Path
 
 from megalfs.engine.formats.ids import Oid
@@ -37,12 +38,11 @@ def _small_blobs(git_dir: Path, revisions: Sequence[str], *, with_history: bool)
         git_dir, "rev-list", "--objects", "--no-object-names", *([] if with_history else ["--no-walk"]),
         f"--filter=blob:limit={POINTER_BYTES_MAX}", "--stdin", stdin="\n".join([*revisions, ""]).encode(),
     ).split()  # fmt: skip
-    for start in range(0, len(listed), BLOBS_AT_ONCE):
-        names = listed[start : start + BLOBS_AT_ONCE]
+    for names in batched(listed, BLOBS_AT_ONCE, strict=False):
         yield from _contents(git_dir, _blobs(git_dir, names) if with_history or len(revisions) > 1 else names)
 
 
-def _blobs(git_dir: Path, names: list[bytes]) -> list[bytes]:
+def _blobs(git_dir: Path, names: Sequence[bytes]) -> list[bytes]:
     """The blobs among these git objects. The trees of many commits would be too large to read."""
     kinds = run_git(
         git_dir,
@@ -54,7 +54,7 @@ def _blobs(git_dir: Path, names: list[bytes]) -> list[bytes]:
     return [line.split()[1] for line in kinds.splitlines() if line.startswith(b"blob ")]
 
 
-def _contents(git_dir: Path, names: list[bytes]) -> Iterator[bytes]:
+def _contents(git_dir: Path, names: Sequence[bytes]) -> Iterator[bytes]:
     """The contents of the blobs among these git objects."""
     answer = run_git(git_dir, "cat-file", "--batch", "--buffer", stdin=b"\n".join([*names, b""]))
     at = 0

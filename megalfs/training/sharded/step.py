@@ -14,6 +14,7 @@ from typing import Any
 from msgspec import Struct
 
 from megalfs import on_disk
+from megalfs.api.arguments import store_of
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree, TreeEntry
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.manifest_fields import EncodedManifest
@@ -25,7 +26,6 @@ from megalfs.engine.publish.staged_step import StagedStep, staging
 from megalfs.engine.store.naming import Signer
 from megalfs.engine.store.root import Root
 from megalfs.engine.store.snapshots import NEXT, directory_of
-from megalfs.library import store_of
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
 from megalfs.training.sharded.dealing import Held, Share, deal

@@ -12,7 +12,6 @@ from nodes import get, keeper, place, running
 
 import megalfs
 from megalfs.catalogs.aliases import AliasService
-from megalfs.checkpoints.service import CheckpointService
 from megalfs.config import Settings
 from megalfs.engine.api import http_server
 from megalfs.engine.net.web.reader import Reader
@@ -35,6 +34,7 @@ from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.proxy.gateway import HubGateway
 from megalfs.send.protocol import STOP
 from megalfs.send.sender import SendingNode
+from megalfs.stored.service import CheckpointService
 from megalfs.syntax.hostport import HostPort
 
 # A new call or route is expected to be closed, until it is added here.

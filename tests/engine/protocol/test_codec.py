@@ -140,13 +140,10 @@ def test_any_payload_of_any_type_is_a_message_or_a_remote_error(kind: int, paylo
         assert encode(message) == frame  # canonical: one message has one encoding
 
 
-def test_the_hello_of_0_1_0_is_recognised() -> None:
+def test_a_hello_that_ends_early_is_refused() -> None:
     hello = Hello(bytes(16), 1, "", Labels(), bytes(32), path="a b", decodes=True)
-    older = encode(hello)[5:].partition(b"a b")[0] + b"a b"
-    (read,) = Decoder().feed(frame(1, older))
-    assert isinstance(read, Hello)
-    assert read.is_outdated
-    assert Decoder().feed(encode(hello)) == [hello]
+    with pytest.raises(RemoteProtocolError):
+        Decoder().feed(frame(1, encode(hello)[5:-1]))
 
 
 def frame(kind: int, payload: bytes) -> bytes:

@@ -153,7 +153,7 @@ def test_commands_count_the_copies_and_nodes_replace_a_lost_one_also_of_a_pinned
 def test_gc_frees_killed_saves_and_a_withdrawn_run_but_no_milestone(lan):
     start_cluster(lan, "head", "one")
     head, one = lan["head"], lan["one"]
-    kill = "from megalfs.checkpoints.jobs.saving import Saving; Saving.commit = lambda *_: os._exit(0); "
+    kill = "from megalfs.checkpoints.saving import Saving; Saving.commit = lambda *_: os._exit(0); "
     one.ok(job(f"c = run(keep=1, every=2); save(c, 1); save(c, 2); save(c, 3); {kill}save(c, 4)"))
     one.ok(job(f"c = run(); restore(c); {kill}save(c, 5)"))
     assert steps(one) == [2, 3, 5]

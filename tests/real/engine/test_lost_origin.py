@@ -64,7 +64,7 @@ def puller(tmp_path, origin, size):
     for path in (tmp_path / "published").iterdir():
         path.unlink()
     url = f"http://127.0.0.1:{origin.server_port}/"
-    return lambda: library.pull(link, tmp_path / "got", root=tmp_path / "root", origins=[url], wait_peers=1)
+    return lambda: library.pull(link, tmp_path / "got", root=tmp_path / "root", origin=[url], wait_peers=1)
 
 
 @pytest.mark.parametrize("size", [1000, pytest.param(1_100_000, marks=pytest.mark.long)])

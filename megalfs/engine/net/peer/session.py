@@ -215,7 +215,7 @@ class Session(Struct, eq=False):
     @property
     def takes_paths(self) -> bool:
         """Whether lanes may use other paths than the control connection's."""
-        return self.hello.lanes_max > 0 and self.is_direct and self.is_exposed
+        return self.is_direct and self.is_exposed
 
     def is_plain_on(self, path: Path) -> bool:
         """Whether a new lane on a path is unencrypted."""

@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from typing import TYPE_CHECKING, NamedTuple
 
 from megalfs.engine.net.tasks import Finished, Tasks, repeat
@@ -256,9 +257,8 @@ class RelaySync:
         wanted += [{"kinds": [BROADCAST], name: [repo.name]} for name in ("#n", "#k")]
         found = await connection.ask(*wanted, since=since)
         roots = sorted({note.id for note in [*known, *found] if note.kind in {*begun, BROADCAST}})
-        for at in range(0, len(roots), ROOTS_AT_ONCE):
-            some = roots[at : at + ROOTS_AT_ONCE]
-            found += await connection.ask({"#e": some}, {"#E": some}, since=since)
+        for some in batched(roots, ROOTS_AT_ONCE, strict=False):
+            found += await connection.ask({"#e": list(some)}, {"#E": list(some)}, since=since)
         return found
 
     def _shadows(

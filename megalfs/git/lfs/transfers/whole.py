@@ -14,6 +14,7 @@ import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -172,8 +173,8 @@ class WholeDownloads:
     async def _links(self, server: str, sizes: Mapping[Oid, int]) -> AsyncIterator[tuple[Oid, Action]]:
         """Asks for the links of objects, one batch after another."""
         oids, count = list(sizes), git_user().batch_objects
-        for start in range(0, len(oids), count):
-            batch = {oid: sizes[oid] for oid in oids[start : start + count]}
+        for some in batched(oids, count, strict=False):
+            batch = {oid: sizes[oid] for oid in some}
             try:
                 found = await self._client.find_all(server, batch)
             except (MegalfsError, OSError) as error:

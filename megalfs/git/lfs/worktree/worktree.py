@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from itertools import batched
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -360,8 +361,8 @@ class WorkTreePull(Struct, frozen=True):
         patterns = [
             "/" + re.sub(r"[\[*?\\]", r"\\\g<0>", each.name).replace(",", "?") for each in self.extended
         ]
-        for start in range(0, len(patterns), PATTERNS_PER_COMMAND):
-            include = ",".join(patterns[start : start + PATTERNS_PER_COMMAND])
+        for batch in batched(patterns, PATTERNS_PER_COMMAND, strict=False):
+            include = ",".join(batch)
             git(*flags, "lfs", "pull", f"--include={include}", "--exclude=", cwd=self.tree.top)
         for file in self.extended:
             if pointer_at(file.path) == file.pointer:

@@ -1,0 +1,102 @@
+"""The milestones of a run in an S3 bucket. They need no key of the cluster that has saved them.
+
+PREFIX/<oid>                                  a file, or the list of a version's files
+PREFIX/checkpoints/<name>/<seq>-step-<step>   the version's `Commit` as JSON, which is written last
+"""
+# ruff: noqa: SLF001
+
+import hashlib
+import io
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.web.s3 import Bucket, _parts_of
+from megalfs.engine.protocol.statements import STATEMENT_BYTES_MAX
+from megalfs.errors import IntegrityError, NotAuthorisedError
+from megalfs.stored.core.lineage import STEP, Commit
+from megalfs.stored.fetching import Fetches
+from megalfs.stored.messages import File
+from megalfs.stored.saves import Saves
+from megalfs.syntax.sources import Sources
+
+if TYPE_CHECKING:
+    from megalfs.engine.cluster.errands import Errands
+
+RECORDS_MAX = 100_000
+
+
+class Milestones:
+    """Methods block, and raise as those of `Bucket`."""
+
+    def __init__(self, url: str, name: str) -> None:
+        self._blobs, self._records, self._name = Bucket(url), Bucket(f"{url}/checkpoints/{name}"), name
+
+    def commits(self, revision: str) -> list[Commit]:
+        """The newest version, and those that may be `revision`."""
+        if (listed := self._records.sizes(RECORDS_MAX)) is None:
+            raise NotAuthorisedError(
+                f"cannot list {self._records.url}", hint="check that the bucket exists, and the job's login"
+            )
+        keys = sorted(listed)
+        if revision.startswith(STEP):
+            keys = [each for each in keys[:-1] if each.endswith(f"-{revision}")] + keys[-1:]
+        return [self._commit(each) for each in (keys if revision else keys[-1:])]
+
+    def _commit(self, key: str) -> Commit:
+        try:
+            commit = msgspec.json.decode(self._records._read(key, STATEMENT_BYTES_MAX), type=Commit)
+        except msgspec.MsgspecError as error:
+            raise IntegrityError(
+                f"{self._records.url}/{key} is no record of a checkpoint: {error}"
+            ) from error
+        return msgspec.structs.replace(commit, name=self._name)
+
+    def tree(self, commit: Commit) -> Tree:
+        """The list of a version's files."""
+        content = self._blobs._read(commit.oid, TREE_BYTES_MAX)
+        if hashlib.sha256(content).hexdigest() != commit.oid:
+            raise IntegrityError(f"{self._blobs.url}/{commit.oid} is damaged")
+        return Tree.decode(content)
+
+    def download(self, errands: Errands, commit: Commit, wanted: Iterable[File]) -> None:
+        """Brings files to this machine, with the job's own login. The ranks of one machine take turns."""
+        node = errands.node
+        saves = Saves(node.store, node.settings)
+        with saves.turn(commit.name, "download"):
+            here = set(saves.files(commit.name, commit.save))
+            files = [each for each in wanted if each.name not in here]
+            sources = Sources(origins=(self._blobs.url,))
+            errands.start(Fetches(node, saves).bring(commit.name, commit.save, files, sources)).result()
+
+    def put_file(self, oid: Oid, size: int, blocks: Iterator[memoryview]) -> None:
+        """Uploads a file, unless the bucket has it."""
+        if not self._blobs.has(oid, size):
+            with self._blobs.asked(str(oid)) as client:
+                client.upload_fileobj(
+                    io.BufferedReader(_Blocks(blocks)), **self._blobs._at(str(oid)), Config=_parts_of(size)
+                )
+
+    def put_version(self, commit: Commit, tree: Tree) -> None:
+        """Makes a version visible, after all its files."""
+        self._blobs.write(commit.oid, tree.encode())
+        self._records.write(f"{commit.seq:019}-{STEP}{commit.step}", msgspec.json.encode(commit))
+
+
+class _Blocks(io.RawIOBase):
+    """A file that is read from blocks."""
+
+    def __init__(self, blocks: Iterator[memoryview]) -> None:
+        self._blocks, self._left = blocks, memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
+        self._left = self._left or next(self._blocks, self._left)
+        count = min(len(buffer), len(self._left))
+        buffer[:count], self._left = self._left[:count], self._left[count:]
+        return count

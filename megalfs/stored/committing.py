@@ -1,0 +1,267 @@
+"""The cluster's side of one save. The job's coordinator calls `begin` and `commit`, and every rank calls `add_file`.
+
+A commit has three steps. The holders store the note; then the name follows it; then older saves are freed. A failure
+before the second step leaves the previous version.
+"""
+
+import asyncio
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from megalfs.engine.chunk.tree import Tree, TreeEntry
+from megalfs.engine.formats.ids import Oid
+from megalfs.engine.formats.profile import AVERAGE_BYTES_MIN, Profile
+from megalfs.engine.names.member_signer import MemberSigner
+from megalfs.engine.net.socks import host_name
+from megalfs.engine.protocol.codec import CALL_BYTES_MAX
+from megalfs.engine.protocol.names import NameRecord, SignedName
+from megalfs.engine.protocol.remarks import sign_remark
+from megalfs.engine.protocol.statements import sign_statement
+from megalfs.engine.publish.ingest import publish
+from megalfs.engine.store.naming import store_signed
+from megalfs.errors import MegalfsError, PolicyError, TemporaryError
+from megalfs.stored.bucket import Milestones
+from megalfs.stored.copying import Copying, files_of, waiting
+from megalfs.stored.core.lineage import Commit, Named, Succession, Turn, save_id, succession
+from megalfs.stored.core.placing import SPARES, copies_of, place
+from megalfs.stored.holders import Holders
+from megalfs.stored.messages import STATEMENT, TREE, File, Note, WantedHold, flat_name
+from megalfs.stored.saves import Saves
+from megalfs.stored.tidying import tidy
+from megalfs.syntax.hostport import HostPort
+
+if TYPE_CHECKING:
+    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.protocol.signing import SigningKey
+
+PROFILE = Profile.around(AVERAGE_BYTES_MIN)  # a rank that needs a part of a tensor fetches whole chunks
+
+
+class Terms(Struct, frozen=True, kw_only=True):
+    """What the user has asked for. `wait_s` limits each wait without progress."""
+
+    name: str
+    copies: int
+    keep: int
+    every: int | None
+    to: str
+    overwrite: bool
+    wait_s: float
+
+
+class About(Struct, frozen=True):
+    """What the user has said of one version; see `Commit`."""
+
+    step: int | None
+    message: str
+    path: str
+    is_milestone: bool
+
+
+class Share(Struct, frozen=True):
+    """Tells one rank where its files are, and which machines copy them."""
+
+    rank: int
+    save: str
+    source: str
+    holders: tuple[HostPort, ...]
+
+
+class Intent(Struct, frozen=True):
+    """One save, as its coordinator knows it. `job` has the key and the address of each rank's node."""
+
+    terms: Terms
+    turn: Turn
+    about: About
+    job: Sequence[tuple[str, str]]
+
+    def holders(self, node: PeerNode) -> Holders:
+        """The run's machines, with those of the job."""
+        return Holders(node, self.terms.name, job=(address for _, address in self.job))
+
+
+async def check(
+    holders: Holders,
+    terms: Terms,
+    turn: Turn,
+    *,
+    remedy: str = "",
+    content: tuple[str, int | None] | None = None,
+) -> Succession:
+    """Looks at the run. Raises PolicyError unless this job may save its next version."""
+    run = await holders.look()
+    named = run.named
+    if (
+        named is None and terms.to and turn.seen is None and not terms.overwrite
+    ):  # a lost cluster may have had the run
+        stored = await asyncio.to_thread(Milestones(terms.to, terms.name).commits, "")
+        named = next((Named(each.seq, each.oid) for each in stored), None)
+    commits = list(run.commits.values())
+    found = succession(turn, named, commits, keep=terms.keep, overwrite=terms.overwrite, content=content)
+    if found.refusal:
+        hint = "; ".join(filter(None, [remedy, found.remedy]))
+        raise PolicyError(f"'{terms.name}' {found.refusal}", hint=hint or None)
+    return found
+
+
+async def begin(node: PeerNode, intent: Intent) -> list[Share]:
+    """Frees the run's killed saves, and gives each rank its share.
+
+    Raises:
+        PolicyError: the name is another machine's, or this job may not save over it.
+        TemporaryError: too few machines answer.
+    """
+    terms, holders = intent.terms, intent.holders(node)
+    copying = Copying(holders, "", terms.copies, is_pinned=intent.about.is_milestone)
+
+    async def find_machines() -> None:
+        await check(holders, terms, intent.turn)
+        await (signer := MemberSigner(node.settings, shares=True)).learn(
+            terms.name, node.naming, holders.members
+        )
+        await asyncio.to_thread(signer.check, node.store, terms.name)
+        await copying.find_takers()
+        if silent := {address for key, address in intent.job if key not in holders.machines}:
+            raise TemporaryError(f"the node at {min(silent)} does not answer", hint="megalfs doctor, there")
+        if (error := copying.too_few()) is not None:
+            raise error
+
+    await waiting(terms.wait_s).run_async(find_machines)
+    await tidy(holders, frees_killed=True)
+    for each in holders.machines.values():
+        if len(msgspec.msgpack.encode(each.survey)) > CALL_BYTES_MAX // 2:
+            hint = "unpin some, keep fewer, or let to= move the milestones to a bucket"
+            raise PolicyError(f"{each.name} holds too many versions and files of '{terms.name}'", hint=hint)
+    machines = [
+        replace(each, files=frozenset(str(at) for at, (key, _) in enumerate(intent.job) if key == each.key))
+        for each in copying.takers()
+    ]
+    last = holders.run.current  # only its size says how much a rank will write
+    sizes = dict.fromkeys(map(str, range(len(intent.job))), 1 + (last.size if last else 0) // len(intent.job))
+    takers: dict[str, list[HostPort]] = {}
+    for key, ranks in place(sizes, machines, terms.copies).items():
+        for rank in ranks:
+            takers.setdefault(rank, []).append(HostPort.parse(holders.machines[key].address))
+    save = save_id(holders.run.named.seq if holders.run.named else 0, secrets.token_hex(4))
+    return [
+        Share(
+            at,
+            save,
+            holders.machines[key].address if key in holders.machines else address,
+            tuple(takers.get(str(at), ())),
+        )
+        for at, (key, address) in enumerate(intent.job)
+    ]
+
+
+async def make_room(holders: Holders) -> None:
+    """Frees the run's killed saves."""
+    await holders.look()
+    await tidy(holders, frees_killed=True)
+
+
+async def add_file(node: PeerNode, name: str, share: Share, path: str, *, is_early: bool) -> TreeEntry:
+    """Publishes a file that is written and synced. If `is_early`, its holders begin to fetch it."""
+    file = await _add(node, name, share, flat_name(path), is_early=is_early)
+    return TreeEntry(path, False, Oid(file.oid), file.size)
+
+
+async def _add(node: PeerNode, name: str, share: Share, file_name: str, *, is_early: bool) -> File:
+    path = Saves(node.store, node.settings).folder(name, share.save) / file_name
+    published = await asyncio.to_thread(publish, node.store, path, is_signed=True, profile=PROFILE)
+    await asyncio.to_thread(
+        node.store.checks.check_saved, published.oid, besides=path
+    )  # the node may serve a twin
+    file = File(file_name, published.oid.raw, published.size)
+    if is_early:  # `commit` repeats a request that fails
+        holders, wanted = Holders(node, name), WantedHold(name, share.save, [file], [share.source], wait_s=0)
+        await asyncio.gather(*(holders.hold(each, wanted) for each in share.holders))
+    return file
+
+
+async def commit(node: PeerNode, intent: Intent, share: Share, entries: list[TreeEntry]) -> Commit:
+    """Makes the files of all ranks the name's next version.
+
+    Raises:
+        PolicyError: another job has moved the name, or a later save of this job has.
+        TemporaryError, SpaceError: the files or the record are on too few machines.
+    """
+    terms, name, saves = intent.terms, intent.terms.name, Saves(node.store, node.settings)
+    await asyncio.to_thread(saves.write, name, share.save, TREE, Tree.of(entries).encode())
+    listing, holders = await _add(node, name, share, TREE, is_early=True), intent.holders(node)
+    copying = Copying(holders, share.save, terms.copies, is_pinned=intent.about.is_milestone)
+    await holders.find()
+    await copying.find_takers()
+    await copying.secure(files := files_of(Oid(listing.oid), listing.size, entries), wait_s=terms.wait_s)
+
+    async def follow_earlier_saves() -> None:
+        if await asyncio.to_thread(saves.has_earlier, name, intent.turn):
+            raise TemporaryError("an earlier save of this job is still running")
+
+    with suppress(TemporaryError):  # that one then fails
+        await waiting(terms.wait_s).run_async(follow_earlier_saves)
+    signer = MemberSigner(node.settings, shares=True)
+    await signer.learn(name, node.naming, holders.members)
+    content = listing.oid.hex(), intent.about.step
+    follows = await check(holders, terms, intent.turn, content=content)
+    while copies_of(len(files), holders.of_save(share.save)) < terms.copies:  # a holder has gone meanwhile
+        await copying.secure(files, wait_s=terms.wait_s)
+        follows = await check(holders, terms, intent.turn, content=content)
+    having = {each.key for each in holders.of_save(share.save) if each.files}
+    meaning = NameRecord(
+        name=name, oid=Oid(listing.oid), size=listing.size, manifest=None, kind="tree", seq=0, expires=0
+    )
+    records = await asyncio.to_thread(signer.next_records, node.store, meaning)
+    note = _note(
+        node.key,
+        intent,
+        share.save,
+        follows,
+        records,
+        entries,
+        [holders.machines[key].address for key in having],
+    )
+    if silent := having - await holders.tell(having, "stage", note):
+        raise TemporaryError(f"{holders.machines[min(silent)].name} has not stored the record of '{name}'")
+
+    await holders.tell(holders.machines, "follow", note)
+    with suppress(PolicyError):  # a competing record has arrived, which `check` finds
+        await asyncio.to_thread(store_signed, node.store, records)
+    await signer.fix_owner(records[0], node.naming)
+    run = await holders.look()
+    if (
+        run.named is not None
+        and run.named.oid != note.commit.oid
+        and (run.current is None or run.current.job != intent.turn.job)
+    ):
+        raise PolicyError(f"another job has moved '{name}' to {run.named.oid[:12]} at the same time")
+    with suppress(MegalfsError):  # the version is saved, and the nodes free the rest
+        await tidy(holders)
+    return note.commit
+
+
+def _note(
+    key: SigningKey,
+    intent: Intent,
+    save: str,
+    follows: Succession,
+    records: Sequence[SignedName],
+    entries: Sequence[TreeEntry],
+    peers: Sequence[str],
+) -> Note:
+    record, about, turn = records[0].record, intent.about, intent.turn
+    content = Commit(
+        name=record.name, save=save, oid=str(record.oid), seq=record.seq, tree_size=record.size, files=len(entries) + 1,
+        size=sum(each.size for each in entries), copies=intent.terms.copies, by=host_name()[:255],
+        step=about.step, path=about.path, is_milestone=about.is_milestone, job=turn.job, branch=turn.branch,
+        began=turn.began, earlier=follows.earlier, ancestors=follows.ancestors, passed=follows.passed,
+    )  # fmt: skip
+    remark = sign_remark(key, records[-1], by=host_name(), message=about.message, step=about.step)
+    line = sign_statement(key, STATEMENT, content).line
+    return Note(line, [each.encode() for each in records], sorted(peers)[:SPARES], remark.line)

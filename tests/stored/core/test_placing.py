@@ -1,0 +1,74 @@
+"""Where the copies of a save go, and how a directory's files are dealt to the ranks."""
+
+from collections import Counter
+
+import pytest
+
+from megalfs.engine.chunk.tree import TreeEntry
+from megalfs.engine.formats.ids import Oid
+from megalfs.errors import UsageError
+from megalfs.stored.core.dealing import Dealt, Seen, deal, joined
+from megalfs.stored.core.placing import Holder, copies_of, place
+
+
+def holders(*racks, **more):
+    return [
+        Holder(key=str(at), host=str(at), rack=rack, files=frozenset([f"f{at}"]), **more)
+        for at, rack in enumerate(racks)
+    ]
+
+
+def test_equal_machines_copy_in_a_ring():
+    assert place({"f0": 1, "f1": 1, "f2": 1}, holders("", "", ""), 2) == {
+        "1": ["f0"],
+        "2": ["f1"],
+        "0": ["f2"],
+    }
+
+
+def test_another_rack_comes_before_the_jobs_machines_and_these_before_others():
+    job, idle = holders("x", "x", is_preferred=True), Holder(key="00", host="00", rack="x")
+    assert place({"f0": 1}, [*job, idle], 2) == {"1": ["f0"]}
+    assert place({"f0": 1}, [*job, idle, Holder(key="9", host="9", rack="y")], 2) == {"9": ["f0"]}
+
+
+def test_nodes_of_one_host_are_one_copy():
+    twins = [Holder(key=key, host="gpu", files=frozenset("f")) for key in "ab"]
+    assert copies_of(1, twins) == 1
+    assert copies_of(2, twins) == 0
+    assert (
+        place({"f": 1}, [*twins, Holder(key="c", host="gpu"), Holder(key="d", host="d", takes=False)], 2)
+        == {}
+    )
+
+
+def test_the_copies_of_one_machine_spread_over_the_others():
+    sizes = dict.fromkeys(map(str, range(30)), 1)
+    machines = [Holder(key="a", host="a", files=frozenset(sizes)), *holders("", "", "")]
+    assert Counter(map(len, place(sizes, machines, 2).values())) == {10: 3}
+
+
+def test_a_machine_gets_no_more_than_it_has_room_for():
+    source = Holder(key="a", host="a", files=frozenset("fg"))
+    assert place({"f": 3, "g": 3}, [source, Holder(key="b", host="b", room=5)], 2) == {"b": ["f"]}
+
+
+def test_ranks_that_see_one_file_take_it_once():
+    shared = [Seen(9, "model", (1,)), Seen(8, "optimizer", (2,))]
+    assert deal(["a", "b"], [shared, shared]) == [
+        [Dealt("model", True, False)],
+        [Dealt("optimizer", True, False)],
+    ]
+
+
+def test_files_of_one_path_are_compared_and_one_root_stores_one_of_them():
+    dealt = deal(["a", "a", "b"], [[Seen(1, "config", (at,))] for at in range(3)])
+    assert [(each.is_sole, each.is_twin) for (each,) in dealt] == [
+        (False, True),
+        (False, False),
+        (False, False),
+    ]
+    one, other = (TreeEntry("config", False, Oid(bytes([at]) * 32), 1) for at in range(2))
+    assert joined([[one], [one]]) == [one]
+    with pytest.raises(UsageError, match="ranks 0 and 2 have different files at 'config'"):
+        joined([[one], [one], [other]])
