@@ -10,12 +10,13 @@ import pytest
 from processes import REPOSITORY
 from real.parts import alone
 
-__all__ = ["first", "last", "release", "second"]
+__all__ = ["first", "last", "release", "root_2", "second"]
 
 FIRST = "b3f75ce5010eaeffdffc89df84138b31a18d6469"  # 0.1.0, without a record log
 SECOND = "e82bafcd63d24f41c8dedef0412c0021dfa2953a"  # also calls itself 0.1.0
+ROOT_2 = "42aa9d67da9f8437978c7b9f743edab1cfa16a68"  # 0.2.0, the only release with that format of roots
 THIRD = "71c15816"  # 0.3.0
-LAST = "42aa9d67da9f8437978c7b9f743edab1cfa16a68"  # 0.2.0
+LAST = "39b08bdd"  # 0.4.0
 CACHE = REPOSITORY / ".cache" / "releases"
 
 
@@ -37,9 +38,15 @@ def second() -> Path:
     return install(SECOND)
 
 
-@pytest.fixture(scope="session", params=[FIRST, SECOND, LAST], ids=["first", "second", "last"])
+@pytest.fixture(scope="session")
+def root_2() -> Path:
+    """As `last`, for 0.2.0."""
+    return install(ROOT_2)
+
+
+@pytest.fixture(scope="session", params=[FIRST, SECOND, ROOT_2], ids=["first", "second", "root_2"])
 def release(request: pytest.FixtureRequest) -> Path:
-    """As `last`, for each release in turn."""
+    """As `last`, for each release whose roots need a migration."""
     return install(request.param)
 
 

@@ -27,7 +27,7 @@ def test_all_machines_switch_to_a_new_version(lan: Lan, last: Path, old: tuple[s
     for name in ("head", "store", *MACHINES):
         lan.make(name, environ={"PYTHONPATH": str(last)} if name in old else {})
     head, store, machines = lan["head"], lan["store"], [lan[name] for name in MACHINES]
-    store.host.shape(30)  # a transfer outlasts the spread of older machines' polling times
+    store.host.shape(30)  # all machines begin before the first one ends
     head.start("megalfs tracker", until="ctrl-c stops")
     configure(store, trackers=["http://head:7427"])
     first = publish(store, 1, bytes_changed=40_000_000)

@@ -18,7 +18,7 @@ import pytest
 from askers import CAT, EVERYONE, NOBODY, Names, described, flags, key_of, readers
 from helpers_lfs import Person, requires_git_lfs
 from helpers_p2p import FAST
-from last_version import FIRST, LAST, SECOND, install
+from last_version import FIRST, ROOT_2, SECOND, install
 from processes import Running, wait_until
 from real.git.lfs.test_forge import ATTRIBUTES, cloned
 from real.gitea import Gitea
@@ -431,7 +431,7 @@ SEEDS = [*range(3), *(pytest.param(each, marks=pytest.mark.long) for each in ran
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_blob_leaks_and_no_reader_is_locked_out(seed: int, tmp_path: Path, gitea: Gitea) -> None:
     with StandInHub().running() as hub, closing(Walk(tmp_path, seed, hub, gitea)) as walk:
-        new, release = dict(walk.ann.environ), (FIRST, SECOND, LAST)[seed % 3]
+        new, release = dict(walk.ann.environ), (FIRST, SECOND, ROOT_2)[seed % 3]
         joins = ("never", "later", "first", "later")[seed % 4]
         new |= walk.cluster if joins == "first" else {}
         walk.model.is_member = joins == "first"

@@ -15,7 +15,7 @@ from askers import BOB, CAT, EVERYONE, NOBODY, flags, readers
 from helpers_lfs import Person, requires_git_lfs
 from helpers_store import end, start
 from hub_nodes import fill_cache
-from last_version import FIRST, SECOND, last, release
+from last_version import FIRST, SECOND, release, root_2
 from processes import REPOSITORY, Megalfs, wait_until
 from stand_in_hub import READER, StandInHub
 
@@ -24,7 +24,7 @@ from megalfs.engine.store.path_marks import begun_versions, is_found, pulled_at
 from megalfs.engine.store.pulled import PulledFiles
 from megalfs.engine.store.root import Root
 
-__all__ = ["last", "release"]
+__all__ = ["release", "root_2"]
 
 NODE = ("node", "start", "--addr", "127.0.0.1:0")
 PATHS = {
@@ -340,19 +340,19 @@ def test_an_update_removes_what_a_release_has_pulled(
     assert names(host.new.directory / "data") == ["small", "small of the user"]
 
 
-def test_the_pulls_of_a_host_count_before_it_is_upgraded(last: Path, tmp_path: Path) -> None:
-    host = Host(tmp_path, last)
+def test_the_pulls_of_a_host_count_before_it_is_upgraded(root_2: Path, tmp_path: Path) -> None:
+    host = Host(tmp_path, root_2)
     try:
-        source, link = pull_first_version(host.on("b", last), last, tmp_path / "source")
+        source, link = pull_first_version(host.on("b", root_2), root_2, tmp_path / "source")
         update(host.on("a", REPOSITORY), link, source)
         assert names(host.new.directory / "data") == ["small"]
-        host.on("b", last).ok("ls")
+        host.on("b", root_2).ok("ls")
     finally:
         host.old.close()
 
 
-def test_every_note_about_a_path_is_converted(last: Path, tmp_path: Path) -> None:
-    host = Host(tmp_path, last)
+def test_every_note_about_a_path_is_converted(root_2: Path, tmp_path: Path) -> None:
+    host = Host(tmp_path, root_2)
     old, new, home = host.old, host.new, host.old.directory
     write(home, "large")
     oid = old.ok("publish", "large", "--json").records[0]["oid"]
@@ -361,7 +361,7 @@ def test_every_note_about_a_path_is_converted(last: Path, tmp_path: Path) -> Non
     )
     try:
         old.ok("pull", "pointer")
-        pull_first_version(old, last, tmp_path / "source")
+        pull_first_version(old, root_2, tmp_path / "source")
         (home / "data").symlink_to((home / "data").rename(home / "moved"))
         old.ok("publish", "data")
         with StandInHub().running() as hub:

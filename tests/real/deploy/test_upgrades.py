@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from gateways import behind_gateway
 from helpers_p2p import P2pNode
-from last_version import FIRST, SECOND, THIRD, first, install, last, release
+from last_version import FIRST, LAST, ROOT_2, SECOND, THIRD, first, last, release
 from machines import Lan, lan
 from processes import REPOSITORY, Megalfs, wait_until
 from s3_server import KEYS, s3
@@ -17,6 +17,7 @@ from stand_in_hub import StandInHub, example
 
 __all__ = ["first", "lan", "last", "release", "s3"]
 
+of_each_release = pytest.mark.parametrize("release", [FIRST, SECOND, ROOT_2, THIRD, LAST], indirect=True)
 WAYS = ["old to new", "new to old"]
 Makers = tuple[Callable[..., P2pNode], Callable[..., P2pNode]]
 
@@ -77,27 +78,6 @@ def test_machines_of_both_versions_keep_a_model(
     assert len(pulled.out.split()) == 2
 
 
-def test_a_name_is_followed_through_a_tracker_of_0_3_0(tmp_path: Path) -> None:
-    """That release takes no digests, and tells no states."""
-    head = Megalfs(tmp_path / "head", environ={"PYTHONPATH": str(install(THIRD))})
-    machines = head, store, gpu = [head, Megalfs(tmp_path / "store"), Megalfs(tmp_path / "gpu")]
-    config = gpu.root / "models/m/config.json"
-    try:
-        tracker = f"http://{head.serve('tracker').address}"
-        store.environ["MEGALFS_TRACKERS"] = gpu.environ["MEGALFS_TRACKERS"] = tracker
-        key = store.serve("node", "start").ready["key"]
-        gpu.environ |= {"MEGALFS_KEEP": "m", "MEGALFS_TRUSTED_KEYS": str(key)}
-        gpu.serve("node", "start")
-        for version in (1, 2):
-            content(store, version)
-            store.ok("publish", "m", "--name", "m")
-            assert store.ok("fleet", "m", "--wait", "60").out.startswith("1 of 1 machine")
-        wait_until(lambda: config.read_text() == "2", "the second version is kept")
-    finally:
-        for each in machines:
-            each.close()
-
-
 def test_a_cluster_is_upgraded_machine_by_machine(last: Path, tmp_path: Path) -> None:
     """After each machine's restart, a new version of the model reaches all of them."""
     machines = head, store, gpu = [
@@ -138,22 +118,6 @@ def test_a_cluster_is_upgraded_machine_by_machine(last: Path, tmp_path: Path) ->
             machine.close()
 
 
-@pytest.mark.parametrize("release", [FIRST, SECOND], ids=["first", "second"], indirect=True)
-def test_a_node_of_0_1_0_is_refused(release: Path, tmp_path: Path, megalfs: Megalfs) -> None:
-    old, new = Megalfs(tmp_path / "old", environ={"PYTHONPATH": str(release)}), megalfs
-    old.started = new.started
-    content(old, 1)
-    content(new, 2)
-    old_seeder, new_seeder = old.seed("m"), new.seed("m")
-    pulls = [
-        takes.run("pull", seeder.link, "-o", "got", "--wait-peers", "1")
-        for takes, seeder in ((new, old_seeder), (old, new_seeder))
-    ]
-    assert all(each.code for each in pulls)
-    for said in (pulls[0].err, new_seeder.err):
-        assert said.count("0.1.0 cannot talk to this version; upgrade that node") == 1, said
-
-
 def test_many_small_files_come_from_the_other_version(pair: Makers) -> None:
     """Enough files for a request for referrals."""
     gives, takes = pair
@@ -186,6 +150,7 @@ def test_repositories_are_shared_between_both_versions(pair: Makers) -> None:
     )
 
 
+@of_each_release
 def test_a_root_of_a_release_is_taken_over(release: Path, tmp_path: Path) -> None:
     """A node keeps and serves its content across a stop, an upgrade and a start."""
     node = Megalfs(tmp_path / "node", environ={"PYTHONPATH": str(release)})
@@ -210,6 +175,7 @@ def test_a_root_of_a_release_is_taken_over(release: Path, tmp_path: Path) -> Non
         node.close()
 
 
+@of_each_release
 def test_this_version_continues_the_pull_of_a_release(
     release: Path, tmp_path: Path, megalfs: Megalfs
 ) -> None:

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 from helpers_p2p import P2pNode
-from last_version import last
+from last_version import root_2
 from processes import ask, wait_until
 
-__all__ = ["last"]
+__all__ = ["root_2"]
 
 
 @pytest.fixture
@@ -101,8 +101,8 @@ def test_a_members_copy_of_a_public_repository_is_for_its_cluster(new):
     assert_public(bob, eve, "tiny", ann.head(path), is_public=True)
 
 
-def test_the_upgrade_closes_what_was_shared_without_a_word(new, last: Path):
-    ann, eve = new("ann", PYTHONPATH=str(last)).start(), new("eve", is_member=False)
+def test_the_upgrade_closes_what_was_shared_without_a_word(new, root_2: Path):
+    ann, eve = new("ann", PYTHONPATH=str(root_2)).start(), new("eve", is_member=False)
     ann.share(plain := ann.repository())
     ann.share(opened := ann.repository("opened"), "--reader", ann.key)
     ann.until("opened", seq=1)

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from helpers_lfs import Person, content, new_person, oid_of, received, requires_git_lfs, until_served
 from helpers_lfs import ask as ask_lfs
-from last_version import last
+from last_version import root_2
 from processes import ask, wait_until
 from real.git.lfs.test_forge import SKIP, Team, cloned, store_login
 
-__all__ = ["last", "new_person"]
+__all__ = ["new_person", "root_2"]
 pytestmark = requires_git_lfs
 SIZES = {"small.bin": 3000, "middle.bin": 1_100_000, "large.bin": 8_500_000}  # each travels in its own way
 
@@ -146,8 +146,8 @@ def test_a_members_repository_uses_the_clusters_tracker(new_person, tmp_path):
         assert_closed(person, data)
 
 
-def test_the_upgrade_closes_what_may_be_a_forges(gitea, new_person, last):
-    team, old = Team(gitea, new_person), {"PYTHONPATH": str(last)}
+def test_the_upgrade_closes_what_may_be_a_forges(gitea, new_person, root_2):
+    team, old = Team(gitea, new_person), {"PYTHONPATH": str(root_2)}
     tracker = f"http://{new_person('hub').serve('tracker').address}"
     bob, carol, dave = people = [new_person(name, **old) for name in ("bob", "carol", "dave")]
     for person in (bob, carol):
