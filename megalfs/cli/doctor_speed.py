@@ -21,7 +21,7 @@ from megalfs.engine.protocol.topology import Labels
 from megalfs.engine.protocol.width import LANES_MAX
 from megalfs.engine.swarm import speed
 from megalfs.engine.swarm.peers import Peers
-from megalfs.errors import NotAuthorisedError, NotFoundError
+from megalfs.errors import NotAuthorisedError
 from megalfs.git.lfs.doctor import Finding
 from megalfs.syntax.hostport import HostPort
 
@@ -76,8 +76,6 @@ async def _measure(host: HostPort, settings: Settings) -> speed.Result:
         return await receiver.measure(
             peers, await peers.connect(host.host, host.port), settings, speed.SECONDS
         )
-    except NotFoundError as error:
-        raise NotFoundError(f"{host} cannot measure the speed", hint="upgrade it to megalfs 0.3.0") from error
     finally:
         await peers.close()
 

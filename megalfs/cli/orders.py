@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 from megalfs.cli.cluster_calls import as_member
 from megalfs.cli.ui import count_text, date_text, list_text
 from megalfs.engine.cluster.errands import SignerErrands
+from megalfs.engine.names.core.ruling import handed_over
 from megalfs.engine.names.member_signer import MemberSigner
 from megalfs.engine.names.members import Members
 from megalfs.engine.node.local_node import node_endpoints
-from megalfs.engine.protocol.names import main_name, prevailing
+from megalfs.engine.protocol.names import main_name
 from megalfs.engine.protocol.orders import DROP, GC, KEEP, OWNER, Machine, Order
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.store.operator import require_operator
@@ -199,13 +200,7 @@ def order_owner(context: Context, name: str, key: NodeKey | None) -> None:
         await give_orders(
             context, node, [Order(OWNER, name, owner=str(key or ""))], "an owner for all members"
         )
-        wanted = [each for each in signers.records if each.key == key]
-        if key in before.claimants or not wanted:
-            wanted = [before.current] if before.owner and before.current else []
-        counting = [each for each in signers.records if each.key in {key, operator}]
-        if key is None or not wanted or (record := prevailing(wanted, operator).record).is_withdrawn:
-            return None
-        return None if counting and prevailing(counting, operator).record == record else record
+        return None if key is None else handed_over(key, before, operator, signers.records)
 
     if (record := as_member(context, work)) is not None:
         with context.store(create=False) as store:

@@ -10,11 +10,11 @@ from msgspec import Meta, Struct, to_builtins
 
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.names.core.ruling import Signers
+from megalfs.engine.names.core.ruling import Signers, offered
 from megalfs.engine.names.members import Members, Reply
 from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.threads import for_asker
-from megalfs.engine.protocol.names import SignedName, main_name, prevailing
+from megalfs.engine.protocol.names import SignedName, main_name
 from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
 from megalfs.engine.store.published_paths import all_published, total_size
 from megalfs.engine.swarm.calls import Asker, Digest32
@@ -208,12 +208,7 @@ def _names(node: PeerNode, offers: Sequence[_Offer], machines: dict[NodeKey, str
             records=(),
             believed={each.key for each in records},
         )
-        of_rivals = (
-            prevailing([each for each in records if each.key == key], None)
-            for key in sorted(ruling.rivals)
-            if any(each.key == key for each in records)
-        )
-        for signed in [ruling.current] if ruling.current else of_rivals:
+        for signed in offered(ruling, records):
             if not (record := signed.record).is_withdrawn:
                 by = "the operator" if signed.key == operator else machines.get(signed.key, str(signed.key))
                 rows.append(

@@ -317,7 +317,7 @@ class FleetService:
             self._paged = self._node.now(), view
         view = self._paged[1]
         seen = [each for each in view.seen if wanted.after is None or each.order > wanted.after]
-        count = count_fitting(seen) if wanted.takes_pages else len(seen)
+        count = count_fitting(seen)
         return replace(view, seen=seen[:count], has_more=count < len(seen))
 
     async def _view(self) -> KnownFleet:
@@ -367,8 +367,7 @@ class FleetService:
         return _as_json(await self._whole_fleet())
 
     async def _whole_fleet(self) -> dict[str, Any]:
-        own = partial(self._known, Asker(self._node.key.public, b"", ""), FleetQuery())
-        return await fleet_document(self._node, own)
+        return await fleet_document(self._node, self._view)
 
     async def _behind(self, _: web.Request, step: LastStep) -> web.Response:
         node = self._node

@@ -24,7 +24,7 @@ from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.node.http.callers import Users
 from megalfs.engine.node.http.local_routes import LocalRoute, json_route
-from megalfs.engine.protocol.names import SignedName, parse_name, prevailing
+from megalfs.engine.protocol.names import SignedName, parse_name
 from megalfs.engine.protocol.remarks import Remark, read_remark
 from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
 from megalfs.engine.protocol.revisions import chooses_version, waiting_name
@@ -199,7 +199,8 @@ async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, 
     records = sorted(heard.records, key=lambda each: (each.key in ruling.keys, each.record.seq))
     last = ruling.current
     if last is None and records and not ruling.keys:  # the user has pulled it under a key that is not stored
-        last = prevailing(records, node.settings.operator_key)
+        believed = {each.key for each in records}
+        last = (await for_asker(partial(node.rulings.of, name, records=records, believed=believed))).latest
     if last is not None:
         records = [
             each for each in records if each.record.seq <= last.record.seq

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
-from megalfs.engine.protocol.names import prevailing
 from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
 from megalfs.engine.protocol.revisions import chooses_version
 from megalfs.engine.swarm.asking import ask_all
@@ -32,7 +31,6 @@ class FleetQuery(Struct):
     """Asks for the machines, sorted by rack and name; with `after`, for the next page."""
 
     after: tuple[str, str, str] | None = None
-    takes_pages: bool = False
 
 
 class KnownFleet(Struct):
@@ -66,18 +64,16 @@ def _seq(node: PeerNode, name: str, keys: set[NodeKey]) -> int:
     found = node.names.names_of(
         name, asker=node.key.public, keys=keys, of_members=node.settings.follows_members
     )
-    known = [each for each in found if each.key in keys]
-    if not known or (record := prevailing(known, node.settings.operator_key).record).is_withdrawn:
-        return 0
-    return record.seq
+    record = node.rulings.of(name, records=found, chosen=frozenset(keys)).published
+    return 0 if record is None else record.seq
 
 
 async def _ask_pages(node: PeerNode, tracker: str) -> KnownFleet:
     ask = partial(node.calls.ask, endpoint_of(tracker), FLEET)
-    page = await ask(FleetQuery(takes_pages=True))
+    page = await ask(FleetQuery())
     seen = list(page.seen)
     while page.has_more and page.seen and len(seen) < NODES_MAX:
-        page = await ask(FleetQuery(after=seen[-1].order, takes_pages=True))
+        page = await ask(FleetQuery(after=seen[-1].order))
         seen += page.seen
     # A publisher knows of a new version a moment before its tracker does.
     own = await asyncio.to_thread(newest_seqs, node, seen, str(node.key.public))

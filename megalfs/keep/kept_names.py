@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from megalfs.engine.names.core.ruling import Ruling
+from megalfs.engine.names.core.ruling import Ruling, follows
 from megalfs.engine.names.lookup import Names, WithdrawnError, refuse_few_digits, resolve_revision
 from megalfs.engine.names.refusal import ContestedError, UnsureError
 from megalfs.engine.net.lan import no_neighbours
@@ -160,11 +160,8 @@ class PublishedNames(Follower):
         self._watch()
 
     def trusts(self, name: str, key: NodeKey) -> bool:
-        """Whether a key owns a name. Without an owner, this node's key and the trusted ones count."""
-        ruling = self._rulings.get(name)
-        if ruling is not None and ruling.owner:
-            return key in ruling.keys
-        return key in {self._node.key.public, *self._node.settings.sources.keys}
+        """Whether a key's records of a name count, as of its last lookup."""
+        return follows(self._rulings.get(name), self._node.rulings.trust(name), key)
 
     def signers(self, name: str) -> tuple[str, ...]:
         """The owner and the operator, if both count."""
@@ -228,7 +225,7 @@ class PublishedNames(Follower):
         return ruling
 
     def _keys(self) -> tuple[set[NodeKey], set[NodeKey]]:
-        """The keys that a request must name, and the members' keys. Only a source of 0.3.0 needs the latter."""
+        """The keys that a request must name, and the members' keys. By the latter, a publisher finds its followers."""
         settings, named, members = self._node.settings, set[NodeKey](), set[NodeKey]()
         for each in self._rulings.values():
             (members if each.is_by_membership else named).update(each.keys)

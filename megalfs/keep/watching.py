@@ -15,7 +15,7 @@ from megalfs.engine.net.tasks import Finished, Tasks, repeat
 from megalfs.engine.protocol.names import mark_of_name
 from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
 from megalfs.engine.swarm.calls import Asker, DisconnectedError, OwnNodeError
-from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError
+from megalfs.errors import MegalfsError, RemoteProtocolError
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
 
@@ -34,14 +34,11 @@ class _Source(Struct):
     Attributes:
         states: the last one of each name that had a record. A tracker that restarts has none for a while.
         digest: empty until the running task has had an answer.
-        is_old: it tells no states, as in megalfs 0.3.0.
     """
 
     task: asyncio.Task[None] | None = None
     states: dict[str, bytes] = field(default_factory=dict)
     digest: bytes = b""
-    number: int | None = None
-    is_old: bool = False
     has_failed: bool = False
 
 
@@ -68,8 +65,7 @@ class Watches:
     @property
     def tell_all(self) -> bool:
         """Whether every change of a name is told. A source that is away tells of its changes when it returns."""
-        is_any_old = any(each.is_old for each in self._sources.values())
-        return self._has_all_names and self._has_all_sources and not is_any_old
+        return self._has_all_names and self._has_all_sources
 
     def answers(self, endpoint: HostPort) -> bool:
         """Whether a source has answered its last request."""
@@ -116,7 +112,7 @@ class Watches:
     async def _watch(self, endpoint: HostPort, source: _Source) -> float | None:
         """One request. It ends when a name changes, or after `HELD_S`. The first is answered at once."""
         names, is_first = self._names, not source.digest
-        wanted = WantedChanges(self._wanted.marks, self._wanted.keys, source.number, source.digest)
+        wanted = WantedChanges(self._wanted.marks, self._wanted.keys, source.digest)
         try:
             answer = await self._ask(endpoint, wanted)
             if answer.states and len(answer.states) != STATE_BYTES * len(names):
@@ -124,21 +120,18 @@ class Watches:
         except MegalfsError as error:
             if is_first or not isinstance(error, DisconnectedError):  # a busy node closes idle sessions
                 self._last_answers.record(endpoint, error)
-            source.task, source.number, source.has_failed = None, None, True
-            source.is_old = isinstance(error, NotFoundError)
+            source.task, source.has_failed = None, True
             raise Finished from None
-        source.number, source.is_old, source.has_failed = answer.number, answer.states is None, False
+        source.has_failed = False
         if answer.states or is_first:
-            source.digest = digest_of(answer.states or b"")
-        self._changed([*answer.names, *_note_states(source, names, answer.states or b"")])
+            source.digest = digest_of(answer.states)
+        self._changed(_note_states(source, names, answer.states))
         return 0.0 if is_first else None
 
     async def _ask(self, endpoint: HostPort, wanted: WantedChanges) -> Changes:
         peers = self._peers
         try:
-            answer = await peers.calls.ask(
-                endpoint, CHANGES, wanted, held_s=0.0 if wanted.since is None else HELD_S
-            )
+            answer = await peers.calls.ask(endpoint, CHANGES, wanted, held_s=HELD_S if wanted.digest else 0.0)
         except OwnNodeError:  # all machines may share one list of trackers
             return await peers.calls.handler_of(CHANGES)(Asker(peers.key.public, peers.instance, ""), wanted)
         self._last_answers.record(endpoint, None)

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from megalfs.engine.names.core.ruling import would_follow
 from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.protocol.names import SignedName, parse_name
@@ -53,10 +54,8 @@ class CheckpointAnswers:
 
     def accepts(self, name: str, signer: NodeKey) -> bool:
         """Whether this machine would follow a key's version of a name. Blocks."""
-        node, ruling = self._node, self._node.rulings.of(name)
-        if ruling.owner is None:
-            return node.settings.follows_members or signer in {node.key.public, *ruling.keys}
-        return ruling.is_shared or signer in ruling.keys
+        rulings = self._node.rulings
+        return would_follow(rulings.of(name), rulings.trust(name), signer)
 
     async def survey(self, asker: Asker, wanted: messages.WantedSurvey) -> Survey:
         """Handles `checkpoint-survey`."""

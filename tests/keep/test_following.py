@@ -162,10 +162,8 @@ async def test_a_stranger_does_not_hear_when_a_private_name_changes(monkeypatch)
     async with trainer() as node, running(Path("a").absolute()) as a, running(Path("b").absolute()) as b:
         node.names.changes.tell(node.store.names.get(step(node, "1", readers=[a.key.public]).link.key, "m"))
         await asyncio.sleep(0)
-        wanted = WantedChanges(mark_of_name("m"), [node.key.public.raw], since=0)
-        answers = [await each.calls.ask(place(node), CHANGES, wanted) for each in (a, b)]
-        assert [each.names for each in answers] == [["m"], []]
-        wanted.digest = digest_of(NO_STATE)
+        await node.names.changes._states.refresh()
+        wanted = WantedChanges(mark_of_name("m"), [node.key.public.raw], digest_of(NO_STATE))
         answers = [await each.calls.ask(place(node), CHANGES, wanted) for each in (a, b)]
         assert [bool(each.states) for each in answers] == [True, False]
 

@@ -9,10 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec import msgpack
-from msgspec.structs import replace
 from nodes import keeper, publish, running, states, until, url
 
-from megalfs.engine.names.changes import CHANGES
 from megalfs.engine.protocol.tracker import NameTable, TrackerTable
 from megalfs.engine.store.name_owners import NameOwner, NameOwners
 from megalfs.fleet.core.machines import Fleet
@@ -156,18 +154,6 @@ async def test_a_tracker_that_has_forgotten_all_is_told_again(site):
     await until(lambda: len(announcer.members("")) == 2 and site.is_announced("m"))
     await until(lambda: any(len(each.state.kept) == 3 for each in fleet._fleet.seen(now=site.head.now())))
     await site.rest(site.gpu)
-
-
-@with_site
-async def test_a_source_that_tells_no_states_is_polled(site):
-    async def answer_as_before(asker, wanted):
-        return replace(await site.head.names.changes._answer(asker, replace(wanted, digest=None)), names=[])
-
-    site.head.calls.serve(CHANGES, answer_as_before)
-    site.calls.clear()
-    await until(lambda: site.asked(site.gpu, *LOOKUPS))
-    site.publish("m", "2")
-    await until(lambda: site.has("m", "2"))
 
 
 @with_site

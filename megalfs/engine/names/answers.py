@@ -64,9 +64,7 @@ class NameAnswers:
         self._access = access
         self._of_members = Batches(self._records)
         self._shared: tuple[object, _Answers] = None, {}  # with the version that they were found in
-        self.changes = NameChanges(
-            store.root, NameStates(store, announcer, access), cluster.has, self._is_visible
-        )
+        self.changes = NameChanges(store.root, NameStates(store, announcer, access), cluster.has)
         self.changes.listeners.append(lambda _: announcer.wake())
 
     def serve(self, calls: Calls) -> None:
@@ -75,9 +73,6 @@ class NameAnswers:
         calls.serve(NEWS, self._news)
         calls.serve(MEANING, self._meaning)
         self.changes.serve(calls)
-
-    def _is_visible(self, name: str, asker: NodeKey, keys: Set[NodeKey]) -> bool:
-        return any(each.key in keys for each in self.names_of(name, asker=asker, keys=keys))
 
     def names_of(
         self,

@@ -1,12 +1,11 @@
 """Tells other nodes at once that a name has changed. A node holds their request open until that happens.
 
 The request has one digest of the names' states (`name_states.py`), and is answered when they give another. The answer
-is only a hint to look a name up. A node of 0.3.0 sends no digest. It gets the names of recent changes, and also polls.
+is only a hint to look a name up.
 """
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Callable, Set
 from contextlib import closing, suppress
 from hashlib import sha256
@@ -30,7 +29,6 @@ log = logging.getLogger(__name__)
 
 HELD_S = 25.0
 WATCHED_MAX = 2048  # names in one request
-REMEMBERED_MAX = 256  # changes, for a follower that is between two requests
 ASKERS_MAX = 1024  # whose last request is remembered
 AGAIN_S = 10.0  # a follower's next request comes within this time
 LOOK_S = 1.0  # at the root, while a request waits
@@ -44,40 +42,31 @@ def digest_of(states: bytes) -> bytes:
 
 
 class WantedChanges(Struct):
-    """`changes`: waits until one of the keys changes one of the names.
+    """`changes`: waits until one of the keys changes one of the names. A member also hears of other members' keys.
 
     Attributes:
-        since: the `number` of the last answer. A first request is answered at once.
-        digest: of the last states. With it, a member also hears of the other members' keys.
+        digest: of the last states. A first request has none, and is answered at once.
     """
 
     marks: Annotated[bytes, Meta(max_length=WATCHED_MAX * NAME_MARK_BYTES)]
     keys: Annotated[list[Digest32], Meta(max_length=NAMES_PER_ANSWER_MAX)]
-    since: int | None = None
-    digest: Annotated[bytes, Meta(max_length=_DIGEST_BYTES)] | None = None
+    digest: Annotated[bytes, Meta(max_length=_DIGEST_BYTES)] = b""
 
 
 class Changes(Struct):
-    """The names that have changed, and the number of all changes so far.
+    """The answer.
 
     Attributes:
-        states: instead of the names, for a request with a digest. They are in the order of its marks, and are left out
-            if the digest is still right.
+        states: in the order of the request's marks. They are left out if the digest is still right.
+        names, number: unused. A follower that runs 0.4.0 refuses an answer without them.
     """
 
-    names: Annotated[list[str], Meta(max_length=REMEMBERED_MAX)]
-    number: int
-    states: Annotated[bytes, Meta(max_length=WATCHED_MAX * STATE_BYTES)] | None = None
+    states: Annotated[bytes, Meta(max_length=WATCHED_MAX * STATE_BYTES)]
+    names: tuple[()] = ()
+    number: int = 0
 
 
 CHANGES = RemoteCall("changes", WantedChanges, Changes, Callers.ANYONE, is_held=True)
-
-
-class _Change(Struct, frozen=True):
-    number: int
-    name: str
-    key: NodeKey
-    mark: bytes
 
 
 class _Request(Struct, eq=False):
@@ -86,37 +75,24 @@ class _Request(Struct, eq=False):
     at: float
     is_of_member: bool
 
-    def is_for(self, change: _Change) -> bool:
-        return change.mark in self.wanted.marks and change.key.raw in self.wanted.keys
+    def is_for(self, mark: bytes, key: NodeKey) -> bool:
+        return mark in self.wanted.marks and key.raw in self.wanted.keys
 
 
 class NameChanges:
-    """The recent changes of the names that one node knows.
+    """The requests that wait for a change of one node's names.
 
     Attributes:
         listeners: called with each record that a process of this root signs.
     """
 
-    def __init__(
-        self,
-        root: Root,
-        states: NameStates,
-        is_member: Callable[[NodeKey], bool],
-        is_visible: Callable[[str, NodeKey, Set[NodeKey]], bool],
-    ) -> None:
-        """
-        Args:
-            is_visible: whether a node would get a record of a name by one of some keys. May block.
-        """
+    def __init__(self, root: Root, states: NameStates, is_member: Callable[[NodeKey], bool]) -> None:
         self.listeners: list[Callable[[SignedName], None]] = []
         self._root = root
         self._states = states
         self._is_member = is_member
         self._is_asked, self._is_stale = asyncio.Event(), asyncio.Event()
-        self._is_visible = is_visible
         self._loop = asyncio.get_running_loop()
-        self._recent: deque[_Change] = deque(maxlen=REMEMBERED_MAX)
-        self._number = 0
         self._held: dict[tuple[NodeKey, bytes], _Request] = {}  # one for each process
         self._last: dict[tuple[NodeKey, bytes], _Request] = {}  # oldest first
 
@@ -131,17 +107,15 @@ class NameChanges:
 
     def askers_of(self, name: str, key: NodeKey) -> dict[tuple[NodeKey, bytes], bool]:
         """The processes whose last request was for a key's changes of a name, and whether that request is recent."""
-        change, since = _Change(0, name, key, mark_of_name(name)), self._loop.time() - HELD_S - AGAIN_S
-        return {who: each.at > since for who, each in self._last.items() if each.is_for(change)}
+        mark, since = mark_of_name(name), self._loop.time() - HELD_S - AGAIN_S
+        return {who: each.at > since for who, each in self._last.items() if each.is_for(mark, key)}
 
     def _add(self, signed: SignedName) -> None:
-        self._number += 1
-        change = _Change(self._number, signed.record.name, signed.key, mark_of_name(signed.record.name))
-        self._recent.append(change)
-        self._states.forget(change.mark)
+        mark = mark_of_name(signed.record.name)
+        self._states.forget(mark)
         self._is_stale.set()
         for request in self._held.values():
-            if request.is_for(change) or (request.is_of_member and change.mark in request.wanted.marks):
+            if request.is_for(mark, signed.key) or (request.is_of_member and mark in request.wanted.marks):
                 request.wake.set()
 
     async def run(self) -> None:
@@ -202,17 +176,11 @@ class NameChanges:
             earlier.wake.set()
         self._held[who], until = request, self._loop.time() + jittered(HELD_S)
         self._is_asked.set()
-        answer = Changes([], self._number if wanted.since is None else wanted.since)
         try:
             while True:
                 request.wake.clear()
-                if wanted.digest is not None:
-                    answer = await self._new_states(asker, request)
-                elif wanted.since is None or wanted.since > self._number:
-                    return Changes([], self._number)
-                else:
-                    answer = await self._new_names(asker, request, answer.number)
-                if answer.names or answer.states or self._held.get(who) is not request:
+                answer = await self._new_states(asker, request)
+                if answer.states or self._held.get(who) is not request:
                     return answer
                 if not await wait_at_most(until - self._loop.time(), request.wake):
                     return answer
@@ -229,14 +197,4 @@ class NameChanges:
             states = self._states.for_member(marks, keys)
         else:
             states = await for_asker(self._states.for_stranger, marks, keys, asker.key)
-        return Changes([], self._number, b"" if digest_of(states) == wanted.digest else states)
-
-    async def _new_names(self, asker: Asker, request: _Request, since: int) -> Changes:
-        changes = [each for each in self._recent if each.number > since and request.is_for(each)]
-        number = self._number
-        return Changes(await for_asker(self._visible, asker, changes) if changes else [], number)
-
-    def _visible(self, asker: Asker, changes: list[_Change]) -> list[str]:
-        """The time of a private name's change is private too."""
-        distinct = {(each.name, each.key) for each in changes}
-        return sorted({name for name, key in distinct if self._is_visible(name, asker.key, {key})})
+        return Changes(b"" if digest_of(states) == wanted.digest else states)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.engine.names.core.ruling import Ruling, Signers
+from megalfs.engine.names.core.ruling import Ruling, Signers, replaced_by
 from megalfs.engine.names.histories import WantedHistory
 from megalfs.engine.names.members import Members
 from megalfs.engine.names.owning import Rulings
@@ -27,7 +27,6 @@ from megalfs.engine.protocol.names import (
     SignedName,
     main_name,
     owner_command,
-    prevailing,
 )
 from megalfs.engine.protocol.orders import OWNER, Order
 from megalfs.engine.protocol.pathrules import escape_for_terminal
@@ -121,14 +120,9 @@ class MemberSigner(Signer):
 
     def known(self, store: Store, name: str) -> NameRecord:
         """As `current`, by what the cluster has last said."""
-        keys, ruling = (
-            {self._key_for(store, name).public, self._settings.operator_key},
-            self._ruling(store, name),
-        )
-        is_shared = not keys.isdisjoint(self._shared_keys(store, name))
-        keys |= ruling.keys if self._settings.follows_members or is_shared else set()
-        records = [each for each in store.names.all(name) if each.key in keys]
-        if not records or (record := prevailing(records, self._settings.operator_key).record).is_withdrawn:
+        signer, ruling = self._key_for(store, name).public, self._ruling(store, name)
+        record = replaced_by(signer, ruling, self._rulings(store).trust(name), store.names.all(name))
+        if record is None:
             raise not_published(name)
         return record
 
@@ -226,8 +220,10 @@ class MemberSigner(Signer):
     def _ruling(self, store: Store, name: str) -> Ruling:
         if name not in self._learned:
             self._run(store, partial(self.learn, name))
-        cluster = Cluster(store.root.identity.public_key(), self._secrets(store))
-        return Rulings(store, self._settings, cluster).of(name, self._learned[name].signers)
+        return self._rulings(store).of(name, self._learned[name].signers)
+
+    def _rulings(self, store: Store) -> Rulings:
+        return Rulings(store, self._settings, Cluster(store.root.identity.public_key(), self._secrets(store)))
 
     def _key_for(self, store: Store, name: str) -> SigningKey:
         own, operator, ruling = (

@@ -61,6 +61,18 @@ class Rulings:
         records = self._store.names.all(name) if records is None else records
         return self._decide(name, owner, records, signers, chosen, frozenset(believed))
 
+    def trust(self, name: str, chosen: frozenset[NodeKey] = frozenset()) -> Trust:
+        """What this machine's settings say about a name. Does not block."""
+        settings = self._settings
+        return Trust(
+            own=self._cluster.own,
+            chosen=chosen,
+            trusted=settings.trusted_keys,
+            operator=settings.operator_key,
+            follows_members=settings.follows_members,
+            shared=frozenset(self._cluster.shared_keys(name)),
+        )
+
     def version(self) -> object:
         """A value that changes when a ruling may have changed, except by an order or by the clock."""
         return (
@@ -107,15 +119,6 @@ class Rulings:
         chosen: frozenset[NodeKey],
         believed: frozenset[NodeKey],
     ) -> Ruling:
-        settings = self._settings
-        trust = Trust(
-            own=self._cluster.own,
-            chosen=chosen,
-            trusted=settings.trusted_keys,
-            operator=settings.operator_key,
-            follows_members=settings.follows_members,
-            shared=frozenset(self._cluster.shared_keys(name)),
-        )
         evidence = Evidence(
             records=records,
             accepted=owner.key if owner and not owner.is_member else None,
@@ -124,7 +127,7 @@ class Rulings:
             signers=signers,
             believed=believed,
         )
-        return decide(name, trust, evidence, now=time.time())  # noqa: TID251 - compared with the publishers' dates
+        return decide(name, self.trust(name, chosen), evidence, now=time.time())  # noqa: TID251 - compared with the publishers' dates
 
 
 def remember(store: Store, settings: Settings, signed: SignedName, *, is_chosen: bool) -> None:

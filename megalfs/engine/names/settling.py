@@ -14,7 +14,6 @@ from megalfs.engine.swarm.announcer import RETRY_S, STORE_POLL_S
 from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import Asker, OwnNodeError
 from megalfs.engine.swarm.peers import Peers
-from megalfs.errors import NotFoundError
 from megalfs.syntax.hostport import HostPort
 
 FIRST_START_S = RETRY_S + STORE_POLL_S  # a node that has found no tracker tries again by then
@@ -65,8 +64,6 @@ class Settling:
                 self._known |= {session.hello.instance} if answer.is_settled else set()
         except OwnNodeError:
             return self._now() >= self._settled_at
-        except NotFoundError:  # it has no such service
-            return True
         return session.hello.instance in self._known
 
     async def _answer(self, _: Asker, __: _WantedSettled) -> _Settled:

@@ -10,7 +10,6 @@ That echo makes nobody an owner, and contests no other record.
 
 import re
 import shlex
-from collections.abc import Iterable
 from hashlib import sha256
 from typing import Literal
 
@@ -248,11 +247,6 @@ def check_successor(known: SignedName | None, offered: SignedName) -> None:
         raise PolicyError(f"the name '{shown}' went back from seq {old.seq} to {new.seq}")
     if new != old and not new.replaces(old):
         raise PolicyError(f"{offered.key} signed two records of '{shown}' with seq {new.seq}")
-
-
-def prevailing(records: Iterable[SignedName], operator: NodeKey | None) -> SignedName:
-    """The record that counts, among those of a name's owner and of the operator: the newest, or the operator's."""
-    return max(records, key=lambda each: (each.record.seq, each.key == operator, each.record.order))
 
 
 def _with_flags(record: NameRecord) -> NameRecord:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from megalfs.engine.formats import strict_json
 from megalfs.engine.formats.ids import ManifestId, Oid
+from megalfs.engine.names.core.ruling import Evidence, Trust, decide
 from megalfs.engine.protocol.names import (
     NAME_LIFE_S,
     NAME_RECORD_BYTES_MAX,
@@ -15,7 +16,6 @@ from megalfs.engine.protocol.names import (
     SignedName,
     check_successor,
     parse_name,
-    prevailing,
 )
 from megalfs.engine.protocol.signing import SigningKey, encode_signature
 from megalfs.errors import PolicyError, UsageError
@@ -166,7 +166,8 @@ def test_of_two_shared_records_with_one_seq_the_higher_oid_counts() -> None:
     check_successor(low, high)
     with pytest.raises(PolicyError):
         check_successor(high, low)
-    assert prevailing([low, high], None) == prevailing([high, low], None) == high
+    for records in ([low, high], [high, low]):
+        assert decide(RECORD.name, Trust(own=ME.public), Evidence(records=records), now=0).current == high
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence, Set
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.engine.protocol.names import SignedName, main_name, prevailing
+from megalfs.engine.protocol.names import NameRecord, SignedName, main_name
 from megalfs.syntax.node_key import NodeKey
 
 
@@ -103,6 +103,11 @@ class Ruling(Struct, frozen=True, kw_only=True):
         return None if self.rivals else self.latest
 
     @property
+    def published(self) -> NameRecord | None:
+        """The version that machines follow. None if there is none, or if it is withdrawn."""
+        return None if self.current is None or self.current.record.is_withdrawn else self.current.record
+
+    @property
     def claimants(self) -> frozenset[NodeKey]:
         """The owner, or the rivals."""
         return frozenset([self.owner]) if self.owner else self.rivals
@@ -113,6 +118,65 @@ def decide(name: str, trust: Trust, evidence: Evidence, *, now: float) -> Ruling
     ruling = _ruling(name, trust, evidence)
     is_old = ruling.latest is not None and ruling.latest.record.is_expired(now)
     return replace(ruling, is_expired=is_old and trust.has_expiry)
+
+
+def follows(ruling: Ruling | None, trust: Trust, key: NodeKey) -> bool:
+    """Whether a key's records count now. A name without a ruling has no owner."""
+    if ruling is not None and ruling.owner is not None:
+        return key in ruling.keys
+    return key == trust.own or key in trust.trusted
+
+
+def would_follow(ruling: Ruling, trust: Trust, member: NodeKey) -> bool:
+    """Whether a member's next record would count. Any member may sign a shared name, or one without an owner."""
+    is_open = ruling.is_shared or (ruling.owner is None and trust.follows_members)
+    return is_open or follows(ruling, trust, member)
+
+
+def replaced_by(
+    signer: NodeKey, ruling: Ruling, trust: Trust, records: Iterable[SignedName]
+) -> NameRecord | None:
+    """The version that a signer's next record would replace. None if there is none, or if it is withdrawn."""
+    keys = {signer, trust.operator}
+    if trust.follows_members or signer in trust.shared:
+        keys |= ruling.keys
+    return _published_by(keys, records, trust.operator)
+
+
+def handed_over(
+    heir: NodeKey, before: Ruling, operator: NodeKey | None, records: Sequence[SignedName]
+) -> NameRecord | None:
+    """The version that the operator must sign when it gives a name to another key. None if it need sign nothing.
+
+    The name then has that key's version. It keeps the present one if the key has none, or was a claimant.
+    """
+    if heir not in before.claimants and any(each.key == heir for each in records):
+        wanted = _published_by({heir}, records, operator)
+    else:
+        wanted = before.published if before.owner else None
+    return None if wanted == _published_by({heir, operator}, records, operator) else wanted
+
+
+def offered(ruling: Ruling, records: Iterable[SignedName]) -> list[SignedName]:
+    """The record that machines follow, or else the newest one of each rival."""
+    if ruling.current is not None:
+        return [ruling.current]
+    return sorted((each for each in _newest(records) if each.key in ruling.rivals), key=lambda each: each.key)
+
+
+def _prevailing(records: Iterable[SignedName], operator: NodeKey | None) -> SignedName:
+    """The record that counts, among those of a name's owner and of the operator: the newest, or the operator's."""
+    return max(records, key=lambda each: (each.record.seq, each.key == operator, each.record.order))
+
+
+def _published_by(
+    keys: Set[NodeKey | None], records: Iterable[SignedName], operator: NodeKey | None
+) -> NameRecord | None:
+    counting = [each for each in records if each.key in keys]
+    if not counting:
+        return None
+    record = _prevailing(counting, operator).record
+    return None if record.is_withdrawn else record
 
 
 def _ruling(name: str, trust: Trust, evidence: Evidence) -> Ruling:
@@ -140,7 +204,7 @@ def _ruling(name: str, trust: Trust, evidence: Evidence) -> Ruling:
         keys=keys,
         owner=owner,
         rivals=owners if is_contested else frozenset(),
-        latest=prevailing(counting, trust.operator) if counting else None,
+        latest=_prevailing(counting, trust.operator) if counting else None,
         is_by_membership=evidence.accepted is None,
         is_shared=is_shared,
     )
@@ -194,12 +258,12 @@ def _among(
     counted = {*keys, *more}
     if not (counting := [each for each in records if each.key in counted]):
         return Ruling(reason=reason, keys=keys)
-    if (last := prevailing(counting, trust.operator)).key == trust.operator:
+    if (last := _prevailing(counting, trust.operator)).key == trust.operator:
         return Ruling(reason=reason, keys=keys, latest=last)
     counting = [each for each in counting if each.key != trust.operator]
     # A publisher that has withdrawn the name leaves it to the other keys.
     counting = [each for each in counting if not each.record.is_withdrawn] or counting
-    last = prevailing(counting, None)
+    last = _prevailing(counting, None)
     if len({each.record.oid for each in counting if not each.record.is_echo}) > 1:
         rivals = frozenset(each.key for each in counting)
         return Ruling(
