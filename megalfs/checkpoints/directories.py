@@ -21,7 +21,7 @@ from megalfs.checkpoints.restoring import Restoring
 from megalfs.checkpoints.saving import about, terms_of
 from megalfs.checkpoints.uploads import uploads_of
 from megalfs.engine.net.threads import start_daemon
-from megalfs.errors import PolicyError, UsageError
+from megalfs.errors import UsageError
 from megalfs.stored import committing
 from megalfs.stored.choosing import NoVersionError, Wish
 from megalfs.stored.committing import About
@@ -145,13 +145,10 @@ class Checkpoints:
         terms, turn = self._terms, next_turn(self._terms.name)
 
         def ask() -> None:
-            if turn.restored is not None and turn.restored.step and not step and not terms.overwrite:
-                raise PolicyError(
-                    f"'{terms.name}' is restored, but the trainer starts at step 0", hint=resume
-                )
+            told = about(terms, step=step, message="")
             with errands_of(self._root) as errands:
                 holders = Holders(errands.node, terms.name, job=[own_rank(self._root).address])
-                errands.start(committing.check(holders, terms, turn, remedy=resume)).result()
+                errands.start(committing.check(holders, terms, turn, told, remedy=resume)).result()
 
         hear_coordinator(self._group(), ask)
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from megalfs import on_disk
 from megalfs.api.arguments import root_of, settings_with, store_of
+from megalfs.checkpoints.core.dealing import Dealt, Seen, deal, joined
 from megalfs.checkpoints.group import Group, all_do
 from megalfs.checkpoints.machine import StrPath, errands_of, own_rank
 from megalfs.checkpoints.saving import Saving
@@ -24,7 +25,6 @@ from megalfs.engine.protocol.pathrules import escape_for_terminal, path_fault
 from megalfs.engine.store.root import Root
 from megalfs.errors import UsageError
 from megalfs.stored.committing import About, Terms, make_room
-from megalfs.stored.core.dealing import Dealt, Seen, deal, joined
 from megalfs.stored.core.lineage import Turn, save_id
 from megalfs.stored.holders import Holders
 from megalfs.stored.messages import FILES_MAX, flat_name

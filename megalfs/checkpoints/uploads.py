@@ -81,7 +81,7 @@ class Uploads:
             entries = list(restoring.chosen.entries.values())
             for each in entries:
                 blocks = restoring.read({each.path: whole_file(each.size)}, stores=False)
-                bucket.put_file(each.oid, each.size, (view for _, _, view in blocks))
+                bucket.put_file(each.oid, each.size, (view for _, _, view in blocks), saved_s=commit.seq)
             bucket.put_version(commit, Tree.of(entries))
 
 

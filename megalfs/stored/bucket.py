@@ -8,15 +8,16 @@ PREFIX/checkpoints/<name>/<seq>-step-<step>   the version's `Commit` as JSON, wh
 import hashlib
 import io
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.net.web.s3 import Bucket, _parts_of
+from megalfs.engine.net.web.s3 import PART_BYTES_MIN, Bucket, _parts_of
 from megalfs.engine.protocol.statements import STATEMENT_BYTES_MAX
-from megalfs.errors import IntegrityError, NotAuthorisedError
+from megalfs.errors import IntegrityError, MegalfsError, NotAuthorisedError, NotFoundError
 from megalfs.stored.core.lineage import STEP, Commit
 from megalfs.stored.fetching import Fetches
 from megalfs.stored.messages import File
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from megalfs.engine.cluster.errands import Errands
 
 RECORDS_MAX = 100_000
+FRESH_S = 3600  # a bucket's rules count in days
+ARCHIVES = {"GLACIER", "DEEP_ARCHIVE"}  # the storage classes whose objects S3 does not hand out
 
 
 class Milestones:
@@ -37,14 +40,23 @@ class Milestones:
 
     def commits(self, revision: str) -> list[Commit]:
         """The newest version, and those that may be `revision`."""
+        keys = self._keys()
+        if revision.startswith(STEP):
+            keys = [each for each in keys[:-1] if each.endswith(f"-{revision}")] + keys[-1:]
+        return [self._commit(each) for each in (keys if revision else keys[-1:])]
+
+    def commit_of(self, save: str) -> Commit | None:
+        """The version that a save has made. Its record follows the one that the save's id begins with."""
+        base_seq = int(save.partition("-")[0])
+        later = (self._commit(key) for key in self._keys() if key > f"{base_seq + 1:019}")
+        return next((each for each in later if each.save == save), None)
+
+    def _keys(self) -> list[str]:
         if (listed := self._records.sizes(RECORDS_MAX)) is None:
             raise NotAuthorisedError(
                 f"cannot list {self._records.url}", hint="check that the bucket exists, and the job's login"
             )
-        keys = sorted(listed)
-        if revision.startswith(STEP):
-            keys = [each for each in keys[:-1] if each.endswith(f"-{revision}")] + keys[-1:]
-        return [self._commit(each) for each in (keys if revision else keys[-1:])]
+        return sorted(listed)
 
     def _commit(self, key: str) -> Commit:
         try:
@@ -72,13 +84,32 @@ class Milestones:
             sources = Sources(origins=(self._blobs.url,))
             errands.start(Fetches(node, saves).bring(commit.name, commit.save, files, sources)).result()
 
-    def put_file(self, oid: Oid, size: int, blocks: Iterator[memoryview]) -> None:
-        """Uploads a file, unless the bucket has it."""
-        if not self._blobs.has(oid, size):
+    def put_file(self, oid: Oid, size: int, blocks: Iterator[memoryview], *, saved_s: int) -> None:
+        """Uploads a file of a milestone that was saved at `saved_s`, unless the bucket has a fresh object of it.
+
+        A bucket's rules archive or delete an object by its age. An old one would take the new milestone along.
+        """
+        if self._is_fresh(oid, size, since_s=saved_s - FRESH_S):
+            return
+        at = self._blobs._at(str(oid))
+        with self._blobs.asked(str(oid)) as client:
+            client.upload_fileobj(io.BufferedReader(_Blocks(blocks)), **at, Config=_parts_of(size))
+        if size >= PART_BYTES_MIN:
+            # Frees the parts that killed uploads of this file have left. The login may not allow that.
+            with suppress(MegalfsError), self._blobs.asked(str(oid)) as client:
+                listed = client.list_multipart_uploads(Bucket=at["Bucket"], Prefix=at["Key"])
+                for each in listed.get("Uploads", ()):
+                    client.abort_multipart_upload(**at, UploadId=each["UploadId"])
+
+    def _is_fresh(self, oid: Oid, size: int, *, since_s: int) -> bool:
+        try:
             with self._blobs.asked(str(oid)) as client:
-                client.upload_fileobj(
-                    io.BufferedReader(_Blocks(blocks)), **self._blobs._at(str(oid)), Config=_parts_of(size)
-                )
+                head = client.head_object(**self._blobs._at(str(oid)))
+        except NotFoundError, NotAuthorisedError:  # without the right to list, a missing object is refused
+            return False
+        if head.get("StorageClass") in ARCHIVES or "ArchiveStatus" in head or "LastModified" not in head:
+            return False
+        return bool(head.get("ContentLength") == size and head["LastModified"].timestamp() >= since_s)
 
     def put_version(self, commit: Commit, tree: Tree) -> None:
         """Makes a version visible, after all its files."""

@@ -30,6 +30,7 @@ class Wish(Struct, frozen=True, kw_only=True):
     Attributes:
         version: REV of `NAME@REV`; "" for the name's version.
         to: the bucket with the run's milestones.
+        with_best: the job also needs the best ancestor.
     """
 
     name: str
@@ -37,6 +38,7 @@ class Wish(Struct, frozen=True, kw_only=True):
     fallback: bool
     to: str
     wait_s: float
+    with_best: bool = False
 
 
 class Chosen(Struct, frozen=True, kw_only=True):
@@ -47,6 +49,8 @@ class Chosen(Struct, frozen=True, kw_only=True):
         entries, sources: each path's file, and the addresses of the machines that have it.
         seen: the name's record, if the job may save over it after this restore.
         skipped: what the newer versions lack.
+        best: the best version, if it is wanted and is an ancestor.
+        is_best_lost: that one is gone. `commit` then names none, so that the job's saves do not either.
     """
 
     commit: Commit
@@ -55,6 +59,8 @@ class Chosen(Struct, frozen=True, kw_only=True):
     sources: dict[str, list[str]]
     seen: Named | None
     skipped: str
+    best: Chosen | None = None
+    is_best_lost: bool = False
 
     def file(self, path: str) -> File:
         """A path's file, as holders know it."""
@@ -81,6 +87,34 @@ class Choice:
             TemporaryError: files are missing, or too few machines answer to know that there is no version.
         """
         self._wish = replace(self._wish, version=await self._holders.spelled(self._wish.version))
+        chosen = await self._wanted()
+        if not self._wish.with_best or chosen.commit.best in {None, chosen.commit.save}:
+            return chosen
+        # Only the last commit spares its best version. That of an older one may be freed, so waiting would not help.
+        is_spared = chosen.commit == newest_of(self._holders.run.commits.values())
+        try:
+            patience = waiting(self._wish.wait_s if is_spared else 0)
+            return replace(chosen, best=await patience.run_async(lambda: self._best_of(chosen.commit)))
+        except TemporaryError:
+            if is_spared and not self._wish.fallback:
+                raise
+        return replace(chosen, commit=replace(chosen.commit, best=None), is_best_lost=True)
+
+    async def _best_of(self, commit: Commit) -> Chosen:
+        assert commit.best is not None
+        await self._holders.look()
+        if best := (await self._holders.look_at_all()).commits.get(commit.best):
+            found = await self._in_cluster(best, skipped=[])
+            if isinstance(found, Chosen):
+                return found
+        if self._bucket and (best := await asyncio.to_thread(self._bucket.commit_of, commit.best)):
+            return self._chosen(best, None, await asyncio.to_thread(self._bucket.tree, best), [])
+        raise TemporaryError(
+            f"the best checkpoint of '{self._wish.name}' is not whole on the machines that answer",
+            hint="start the nodes of its holders, or pass fallback=True to go on without it",
+        )
+
+    async def _wanted(self) -> Chosen:
         try:
             return await waiting(self._wish.wait_s).run_async(lambda: self._first_whole(falls_back=False))
         except TemporaryError:

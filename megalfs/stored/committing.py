@@ -62,6 +62,7 @@ class About(Struct, frozen=True):
     message: str
     path: str
     is_milestone: bool
+    is_best: bool = False
 
 
 class Share(Struct, frozen=True):
@@ -90,9 +91,10 @@ async def check(
     holders: Holders,
     terms: Terms,
     turn: Turn,
+    about: About,
     *,
     remedy: str = "",
-    content: tuple[str, int | None] | None = None,
+    oid: str = "",
 ) -> Succession:
     """Looks at the run. Raises PolicyError unless this job may save its next version."""
     run = await holders.look()
@@ -103,7 +105,16 @@ async def check(
         stored = await asyncio.to_thread(Milestones(terms.to, terms.name).commits, "")
         named = next((Named(each.seq, each.oid) for each in stored), None)
     commits = list(run.commits.values())
-    found = succession(turn, named, commits, keep=terms.keep, overwrite=terms.overwrite, content=content)
+    found = succession(
+        turn,
+        named,
+        commits,
+        keep=terms.keep,
+        overwrite=terms.overwrite,
+        step=about.step,
+        oid=oid,
+        is_best=about.is_best,
+    )
     if found.refusal:
         hint = "; ".join(filter(None, [remedy, found.remedy]))
         raise PolicyError(f"'{terms.name}' {found.refusal}", hint=hint or None)
@@ -121,7 +132,7 @@ async def begin(node: PeerNode, intent: Intent) -> list[Share]:
     copying = Copying(holders, "", terms.copies, is_pinned=intent.about.is_milestone)
 
     async def find_machines() -> None:
-        await check(holders, terms, intent.turn)
+        await check(holders, terms, intent.turn, intent.about)
         await (signer := MemberSigner(node.settings, shares=True)).learn(
             terms.name, node.naming, holders.members
         )
@@ -208,11 +219,10 @@ async def commit(node: PeerNode, intent: Intent, share: Share, entries: list[Tre
         await waiting(terms.wait_s).run_async(follow_earlier_saves)
     signer = MemberSigner(node.settings, shares=True)
     await signer.learn(name, node.naming, holders.members)
-    content = listing.oid.hex(), intent.about.step
-    follows = await check(holders, terms, intent.turn, content=content)
+    follows = await check(holders, terms, intent.turn, intent.about, oid=listing.oid.hex())
     while copies_of(len(files), holders.of_save(share.save)) < terms.copies:  # a holder has gone meanwhile
         await copying.secure(files, wait_s=terms.wait_s)
-        follows = await check(holders, terms, intent.turn, content=content)
+        follows = await check(holders, terms, intent.turn, intent.about, oid=listing.oid.hex())
     having = {each.key for each in holders.of_save(share.save) if each.files}
     meaning = NameRecord(
         name=name, oid=Oid(listing.oid), size=listing.size, manifest=None, kind="tree", seq=0, expires=0
@@ -261,6 +271,7 @@ def _note(
         size=sum(each.size for each in entries), copies=intent.terms.copies, by=host_name()[:255],
         step=about.step, path=about.path, is_milestone=about.is_milestone, job=turn.job, branch=turn.branch,
         began=turn.began, earlier=follows.earlier, ancestors=follows.ancestors, passed=follows.passed,
+        best=save if about.is_best else follows.best,
     )  # fmt: skip
     remark = sign_remark(key, records[-1], by=host_name(), message=about.message, step=about.step)
     line = sign_statement(key, STATEMENT, content).line

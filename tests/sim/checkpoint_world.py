@@ -117,7 +117,7 @@ class CheckpointWorld:
             job.turn = replace(job.turn, branch=self.nonce(), restored=run.current, seen=run.named)
             job.state = run.current.save
 
-    def save(self, job, *, overwrite=False):
+    def save(self, job, *, overwrite=False, step=None, is_best=False):
         """Yields after each step."""
         first, self.now = job.ranks[0], self.now + 1
         turn = replace(job.turn, began=self.now)
@@ -125,7 +125,13 @@ class CheckpointWorld:
         def follows():
             run = self.look(self.near(first))
             return run, succession(
-                turn, run.named, list(run.commits.values()), keep=self.keep, overwrite=overwrite
+                turn,
+                run.named,
+                list(run.commits.values()),
+                keep=self.keep,
+                overwrite=overwrite,
+                step=step,
+                is_best=is_best,
             )
 
         run, found = follows()
@@ -146,6 +152,7 @@ class CheckpointWorld:
                 name="run", save=save, oid=self.nonce() * 8, tree_size=1, files=len(job.ranks), size=1, copies=COPIES,
                 seq=self.next_seq(first), job=turn.job, branch=turn.branch, began=turn.began,
                 earlier=found.earlier, ancestors=found.ancestors, passed=found.passed,
+                step=step, best=save if is_best else found.best,
             )  # fmt: skip
             for each in near:
                 each.staged |= {save} & each.files.keys()

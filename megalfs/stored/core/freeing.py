@@ -96,6 +96,8 @@ def fates(
             return Fate(True, "its name was withdrawn less than a day ago")
         if named is not None and not named.is_withdrawn and current is None:
             return Fate(True, "no machine that answers has the name's version")
+        if current is not None and save == current.best:
+            return Fate(True, "it is the best version")
         if save in kept:
             return Fate(True, "keep= asks for it")
         if commit is not None and last is not None:

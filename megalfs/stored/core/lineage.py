@@ -23,7 +23,8 @@ class Commit(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         oid, seq, tree_size: of the name's record.
         files: their number, with the list of files.
-        earlier: the ancestors that stay beside it, the parent first.
+        earlier: the ancestors that stay beside it, the parent first. `best` is among them.
+        best: the save that its trainer holds to be the best: this one, an ancestor, or none.
         by: the coordinator's host name.
         path: the name of the file that was saved, or that of the directory with a final slash.
         is_milestone: it is pinned from the start.
@@ -50,6 +51,7 @@ class Commit(Struct, frozen=True, kw_only=True, omit_defaults=True):
     began: int = 0
     ancestors: dict[str, int] = {}
     passed: int = 0
+    best: SaveId | None = None
 
     @property
     def order(self) -> tuple[int, str, str]:
@@ -102,6 +104,7 @@ class Succession(Struct, frozen=True, kw_only=True):
     Attributes:
         refusal, remedy: why the job may not, and what helps.
         earlier, ancestors, passed: for the `Commit`.
+        best: the ancestor that stays the best version.
     """
 
     refusal: str = ""
@@ -109,6 +112,7 @@ class Succession(Struct, frozen=True, kw_only=True):
     earlier: tuple[str, ...] = ()
     ancestors: dict[str, int] = {}
     passed: int = 0
+    best: str | None = None
 
 
 def save_id(base_seq: int, nonce: str) -> str:
@@ -135,9 +139,11 @@ def succession(
     *,
     keep: int,
     overwrite: bool,
-    content: tuple[str, int | None] | None = None,
+    step: int | None = None,
+    oid: str = "",
+    is_best: bool = False,
 ) -> Succession:
-    """Decides about a job's next version. One with its parent's oid and step, its `content`, takes that one's place."""
+    """Decides about a job's next version. One with its parent's oid and step takes that one's place."""
     own = newest_of(each for each in commits if each.job == turn.job)
     if own is not None and own.began > turn.began:
         return Succession(refusal="has a save of this job that began later, so this one is given up")
@@ -156,9 +162,21 @@ def succession(
     parent = newest_of(each for each in commits if each.branch == turn.branch) or turn.restored
     if parent is None:
         return Succession(passed=passed)
+    goes_back = step is not None and parent.step is not None and step < parent.step
+    if goes_back and not overwrite:
+        return Succession(
+            refusal=f"would go back from step {parent.step} to step {step}: "
+            "the trainer has probably not loaded what was restored",
+            remedy="load the path that restore returns, or pass overwrite=True to go back",
+        )
+    earlier = (parent.earlier if (oid, step) == (parent.oid, parent.step) else parent.kept)[: keep - 1]
+    best = None if is_best or goes_back else parent.best
+    if best is not None and best not in earlier:
+        earlier += (best,)
     ancestors = sorted((parent.ancestors | {parent.branch: parent.seq}).items(), key=lambda each: each[1])
     return Succession(
-        earlier=(parent.earlier if content == (parent.oid, parent.step) else parent.kept)[: keep - 1],
+        earlier=earlier,
+        best=best,
         ancestors=dict(ancestors[-BRANCHES_MAX:]),
         passed=parent.passed if passed == parent.seq else max(passed, parent.passed),
     )

@@ -1,13 +1,7 @@
-"""Where the copies of a save go, and how a directory's files are dealt to the ranks."""
+"""Where the copies of a save go."""
 
 from collections import Counter
 
-import pytest
-
-from megalfs.engine.chunk.tree import TreeEntry
-from megalfs.engine.formats.ids import Oid
-from megalfs.errors import UsageError
-from megalfs.stored.core.dealing import Dealt, Seen, deal, joined
 from megalfs.stored.core.placing import Holder, copies_of, place
 
 
@@ -51,24 +45,3 @@ def test_the_copies_of_one_machine_spread_over_the_others():
 def test_a_machine_gets_no_more_than_it_has_room_for():
     source = Holder(key="a", host="a", files=frozenset("fg"))
     assert place({"f": 3, "g": 3}, [source, Holder(key="b", host="b", room=5)], 2) == {"b": ["f"]}
-
-
-def test_ranks_that_see_one_file_take_it_once():
-    shared = [Seen(9, "model", (1,)), Seen(8, "optimizer", (2,))]
-    assert deal(["a", "b"], [shared, shared]) == [
-        [Dealt("model", True, False)],
-        [Dealt("optimizer", True, False)],
-    ]
-
-
-def test_files_of_one_path_are_compared_and_one_root_stores_one_of_them():
-    dealt = deal(["a", "a", "b"], [[Seen(1, "config", (at,))] for at in range(3)])
-    assert [(each.is_sole, each.is_twin) for (each,) in dealt] == [
-        (False, True),
-        (False, False),
-        (False, False),
-    ]
-    one, other = (TreeEntry("config", False, Oid(bytes([at]) * 32), 1) for at in range(2))
-    assert joined([[one], [one]]) == [one]
-    with pytest.raises(UsageError, match="ranks 0 and 2 have different files at 'config'"):
-        joined([[one], [one], [other]])

@@ -105,6 +105,28 @@ def test_only_the_kept_versions_are_left_after_killed_saves():
     assert world.saves() == {kept[-1], last}
 
 
+@pytest.mark.parametrize("keep", [1, 2, 3])
+def test_the_best_version_stays_across_restarts_until_another_is_better(keep):
+    world = CheckpointWorld(4, seed=1, keep=keep)
+    job = world.job(world.machines)
+    line = [best := saved(world, job, is_best=True)]
+    for _ in range(5):
+        world.restore(job := world.job(world.machines))
+        line.append(saved(world, job))
+        assert world.saves() == {best, *line[-keep:]}
+    line.append(saved(world, job, is_best=True))
+    assert world.saves() == set(line[-keep:])
+
+
+def test_a_step_below_its_parents_needs_overwrite():
+    world = CheckpointWorld(4, seed=1, keep=1)
+    run = saved(world, world.job(world.machines), step=500, is_best=True)
+    world.restore(job := world.job(world.machines))
+    assert saved(world, job, step=499) == run
+    assert saved(world, job, step=500) != run
+    assert {saved(world, job, step=1, overwrite=True)} == world.saves()
+
+
 def test_a_job_that_has_not_restored_the_name_needs_overwrite():
     world = CheckpointWorld(4, seed=1, keep=2)
     run, smoke = saved(world, world.job(world.machines)), world.job(world.machines)
