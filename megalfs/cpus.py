@@ -49,30 +49,44 @@ def spare_threads(wanted: int) -> int:
 def _quota() -> float:
     """The lowest limit of our cgroup and those above it, in cores. In a container, only the top directory may exist."""
     quotas = [math.inf]
-    with suppress(OSError):
-        for line in OWN_CGROUPS.read_text(errors="replace").splitlines():
-            _, controllers, name = line.split(":", 2)
-            if controllers and "cpu" not in controllers.split(","):
-                continue
-            files = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)
-            for group in _directories(controllers, Path(name)):
-                with suppress(OSError, ValueError):  # no limit is "max" or -1
-                    texts = [(group / each).read_text() for each in files]
-                    quota, period = map(int, " ".join(texts).split())
-                    quotas += [quota / period] if quota > 0 else []
+    for group, is_v1 in _cgroups("cpu"):
+        files = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if is_v1 else ("cpu.max",)
+        with suppress(OSError, ValueError):  # no limit is "max" or -1
+            quota, period = map(int, " ".join((group / each).read_text() for each in files).split())
+            if quota > 0:
+                quotas.append(quota / period)
     return min(quotas)
 
 
-def _directories(controllers: str, group: Path) -> Iterator[Path]:
+def memory_bytes() -> int:
+    """The memory of this machine, or the lowest limit of this process's cgroups."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for group, is_v1 in _cgroups("memory"):
+        with suppress(OSError, ValueError):  # no limit is "max"
+            limits.append(int((group / ("memory.limit_in_bytes" if is_v1 else "memory.max")).read_text()))
+    return min(limits)
+
+
+def _cgroups(controller: str) -> Iterator[tuple[Path, bool]]:
+    """The directories of our cgroups for a controller, each with whether it is of version 1."""
+    with suppress(OSError):  # a sandbox may hide the list
+        for line in OWN_CGROUPS.read_text(errors="replace").splitlines():
+            _, controllers, name = line.split(":", 2)
+            if not controllers or controller in controllers.split(","):
+                for group in _directories(controllers, controller, Path(name)):
+                    yield group, bool(controllers)
+
+
+def _directories(controllers: str, controller: str, group: Path) -> Iterator[Path]:
     """Where a cgroup and those above it may be. A mount may lie anywhere, and may show only a part of the tree."""
-    mounts = [(Path("/"), CGROUPS / each) for each in {controllers, controllers and "cpu"}]
+    mounts = [(Path("/"), CGROUPS / each) for each in {controllers, controllers and controller}]
     with suppress(OSError):
         rows = map(str.split, OWN_MOUNTS.read_text(errors="replace").splitlines())
         kind = "cgroup" if controllers else "cgroup2"
         mounts += [
             (Path(row[3]), Path(row[4]))
             for row in rows
-            if kind in row[-3:-2] and (not controllers or "cpu" in row[-1].split(","))
+            if kind in row[-3:-2] and (not controllers or controller in row[-1].split(","))
         ]
     for top, place in mounts:
         own = group.relative_to(top) if group.is_relative_to(top) else Path()

@@ -1,4 +1,4 @@
-"""Writes one rank's part of a checkpoint in torch's own format. Each file is copied while the next is written."""
+"""Writes one rank's part of a checkpoint in torch's own format. Each file is copied while others are written."""
 
 import collections
 import dataclasses
@@ -10,9 +10,10 @@ import threading
 import warnings
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 import torch
 from torch.distributed.checkpoint import Metadata, SavePlan, SavePlanner, StorageWriter
@@ -25,8 +26,11 @@ from megalfs.checkpoints.machine import StrPath
 from megalfs.checkpoints.memory import next_turn
 from megalfs.checkpoints.saving import Saving, about, terms_of
 from megalfs.checkpoints.uploads import uploads_of
+from megalfs.cpus import Work, side_by_side
 from megalfs.dcp.ranks import METADATA, CallersRanks, refuse_id
+from megalfs.dcp.staging import Loan, stager_of
 from megalfs.dcp.values import load_metadata, load_value
+from megalfs.devices.device import Queue, queue_of
 from megalfs.engine.disk.files import write_atomic
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.errors import PolicyError, UsageError
@@ -41,14 +45,23 @@ class _Running(threading.local):
     """The save of each thread. Torch tells no storage that a save has failed, so it ends with the thread's next one."""
 
     saving: Saving | None = None
+    loan: Loan | None = None
 
     def end(self) -> None:
         if self.saving is not None:
             self.saving.close()
-        self.saving = None
+        self.saving = self.loan = None
 
 
 _running = _Running()
+
+
+class _Staged(NamedTuple):
+    """A save that `stage` has begun, in this process and thread."""
+
+    by: tuple[int, int] | None
+    turn: Turn
+    loan: Loan | None = None
 
 
 class Writer(StorageWriter, BlockingAsyncStager):
@@ -79,26 +92,32 @@ class Writer(StorageWriter, BlockingAsyncStager):
             name, copies=copies, keep=keep, every=every, to=to, overwrite=overwrite, wait=wait
         )
         self._about, self._root = about(self._terms, step=step, message=message), root
-        self._staged = collections.deque[tuple[tuple[int, int] | None, Turn]]()
+        self._staged = collections.deque[_Staged]()
         next_turn(self._terms.name)  # a process that is forked from now on belongs to this job
 
     def stage(self, state_dict: Any) -> Any:
         """`async_save` calls it in the trainer's thread. That is when its save begins."""
         _running.end()
-        self._staged.append(((os.getpid(), threading.get_ident()), next_turn(self._terms.name)))
-        return super().stage(state_dict)
+        turn = next_turn(self._terms.name)
+        copy, loan = stager_of(self._terms.name).stage(state_dict, super().stage)
+        self._staged.append(_Staged((os.getpid(), threading.get_ident()), turn, loan))
+        return copy
 
-    def _take_turn(self) -> Turn:
-        if self._staged and self._staged[0][0] != (os.getpid(), threading.get_ident()):
-            return self._staged.popleft()[1]
-        return next_turn(self._terms.name)
+    def _take_save(self) -> _Staged:
+        if self._staged and self._staged[0].by != (os.getpid(), threading.get_ident()):
+            return self._staged.popleft()
+        return _Staged(None, next_turn(self._terms.name))
 
     def __getstate__(self) -> dict[str, Any]:
         """Torch sends a copy to its checkpoint process for each save. The copy takes this job's turn along."""
-        return vars(self) | {"_staged": collections.deque([(None, self._take_turn())])}
+        save = self._take_save()
+        if save.loan is not None:
+            stager_of(self._terms.name).leave_to_torch()
+        return vars(self) | {"_staged": collections.deque([_Staged(None, save.turn)])}
 
     def close(self) -> None:
-        """With `to=`: the first rank waits until the bucket has all milestones, and raises a failure."""
+        """Frees the buffer of `async_save`. With `to=`, the first rank waits for the bucket, and raises a failure."""
+        stager_of(self._terms.name).close()
         if self._terms.to and not (torch.distributed.is_initialized() and torch.distributed.get_rank()):
             (uploads := uploads_of(self._terms, self._root)).begin()
             while not uploads.has_ended():
@@ -116,7 +135,11 @@ class Writer(StorageWriter, BlockingAsyncStager):
     def storage_meta(self) -> None:
         """Begins the save. Torch calls it first on every rank; the plans, which it may cache, carry nothing of ours."""
         _running.end()
-        _running.saving = Saving(CallersRanks(), self._terms, self._take_turn(), self._about, self._root)
+        save = self._take_save()
+        _running.loan = save.loan
+        if save.loan is not None:
+            save.loan.begin()
+        _running.saving = Saving(CallersRanks(), self._terms, save.turn, self._about, self._root)
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         """Called on every rank."""
@@ -136,9 +159,15 @@ class Writer(StorageWriter, BlockingAsyncStager):
         saving, written = _running.saving, []
         assert saving is not None
         with saving.files() as files:
-            for number, items in enumerate(_files(plan.items)):
-                results = _write(files.place_of(path := f"{saving.rank}_{number}.distcp"), items, planner)
-                written.append((results, files.add(path, True)))
+            dealt = {
+                f"{saving.rank}_{number}.distcp": items for number, items in enumerate(_files(plan.items))
+            }
+            works = (_work(files.place_of(path), items, planner) for path, items in dealt.items())
+            with closing(side_by_side(works)) as writing:
+                for path, results in zip(dealt, writing, strict=True):
+                    written.append((results, files.add(path, True)))
+            if _running.loan is not None:
+                _running.loan.end()
             entries = [(results, adding.result()) for results, adding in written]
         done: torch.futures.Future[list[WriteResult]] = torch.futures.Future()
         done.set_result(
@@ -191,15 +220,24 @@ def _files(items: Sequence[WriteItem]) -> Iterator[list[WriteItem]]:
             yield file
 
 
-def _write(path: Path, items: Sequence[WriteItem], planner: SavePlanner) -> list[WriteResult]:
+def _work(path: Path, items: Sequence[WriteItem], planner: SavePlanner) -> Work[list[WriteResult]]:
+    """Asks the planner in the caller's thread. Any thread may then write the file."""
+    resolved = [(item, planner.resolve_data(item)) for item in items]
+    queues = {data.device: queue_of(data.device) for _, data in resolved if not isinstance(data, io.BytesIO)}
+    return sum(map(_size, items)), lambda _: _write(path, resolved, queues)
+
+
+def _write(
+    path: Path, resolved: Sequence[tuple[WriteItem, Any]], queues: dict[Any, Queue]
+) -> list[WriteResult]:
     results = []
     with map_os_errors(f"cannot write {str(path)!r}"), path.open("xb+") as file:
-        for item in items:
-            start, data, raw = file.tell(), planner.resolve_data(item), None
+        for item, data in resolved:
+            start, raw = file.tell(), None
             if isinstance(data, io.BytesIO):
                 file.write(data.getbuffer())
             else:
-                raw = _write_tensor(file, data)
+                raw = _write_tensor(file, queues[data.device].run(data.detach().cpu))
             if raw is None:
                 file.seek(start)
                 _warn_unless_loaded(partial(load_value, item.index.fqn, memoryview(file.read())))
@@ -211,9 +249,8 @@ def _write(path: Path, items: Sequence[WriteItem], planner: SavePlanner) -> list
     return results
 
 
-def _write_tensor(file: BinaryIO, data: torch.Tensor) -> tuple[int, torch.dtype, tuple[int, ...]] | None:
+def _write_tensor(file: BinaryIO, tensor: torch.Tensor) -> tuple[int, torch.dtype, tuple[int, ...]] | None:
     """For a plain tensor, returns where its numbers begin, their type and its shape. A restore then reads rows."""
-    tensor = data.detach().cpu()
     is_plain = type(tensor) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_quantized
     if is_plain:
         tensor = tensor.resolve_conj().resolve_neg().contiguous()

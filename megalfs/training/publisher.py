@@ -27,10 +27,11 @@ from megalfs.api.arguments import (
     settings_with,
     store_of,
 )
-from megalfs.cpus import cores
+from megalfs.devices.staging import StagingBuffer, copied
+from megalfs.devices.values import Values
 from megalfs.engine.cluster.signers import signer_for
 from megalfs.engine.disk.os_errors import map_os_errors
-from megalfs.engine.formats.state_dict import has_dtensors, parse_dtype, step_files, unwrapped
+from megalfs.engine.formats.state_dict import describe, has_dtensors, parse_dtype, step_files, unwrapped
 from megalfs.engine.net.threads import start_daemon
 from megalfs.engine.node.local_node import post_node, running_node
 from megalfs.engine.protocol.names import parse_name
@@ -64,7 +65,6 @@ log = logging.getLogger(__name__)
 StrPath = str | os.PathLike[str]
 _Publish = Callable[[], PublishedLink]  # the rest of a push, once the tensors are copied
 
-HASHING_CORES = 2  # with no further core, hashing would slow the copying down
 QUIET_S = 5.0  # a server that has missed the hint of a new step polls every 4 s
 BEHIND_S = 0.5  # each look asks the tracker for its fleet
 SHOWN_MAX = 8
@@ -78,7 +78,7 @@ class _Push(msgspec.Struct, frozen=True):
     dtype: object
     step: int | None
     message: str
-    hashes_meanwhile: bool
+    buffer: StagingBuffer | None  # for a push that does not wait
 
 
 class Publisher:
@@ -126,6 +126,7 @@ class Publisher:
             tracker=tracker, listen=listen, advertise=advertise, limit_up=limit_up, root=self._root.path
         )
         self._signer = signer_for(settings_with(trackers=listed(tracker) or None), shares=shared)
+        self._buffer = StagingBuffer()
         self._pushed_at = 0.0
         self._checked_names: set[str] = set()
         self._pending: Future[PublishedLink] | None = None
@@ -181,8 +182,8 @@ class Publisher:
     ) -> PublishedLink | Future[PublishedLink]:
         """Writes tensors of torch or numpy as safetensors, and publishes them as the name's next version.
 
-        Up to 5 GB go into `model.safetensors`, and more into shards with an index. The tensors may change as soon as
-        it returns. It does not wait for receivers.
+        Up to 5 GB go into `model.safetensors`, and more into shards of 1 GB with an index. The tensors may change
+        as soon as it returns. It does not wait for receivers.
 
         With DTensors, every rank of the job must call it. Each rank writes some whole tensors on its own machine, and
         all ranks return the same version, or raise. Rank 0 signs it, and its `files` and readers count.
@@ -191,16 +192,15 @@ class Publisher:
             reader: replaces the readers from this step on.
             dtype: floating-point tensors are published as this type, such as `torch.bfloat16` or "bfloat16".
             step, message: `versions` shows them, and `NAME@step-N` names the version.
-            wait: with False, it returns a future once the tensors are copied. The next `push` and `close` wait for
-                that step. Its failure is logged, and `close` raises it unless a later step was pushed.
+            wait: with False, it returns a future once the tensors are copied into a buffer, which stays until `close`.
+                The next `push` and `close` wait for that step. Its failure is logged, and `close` raises it unless a
+                later step was pushed.
 
         Raises:
             UsageError: a value is no tensor, or safetensors lacks its type. The last version stays.
         """
         stage = self._stage_shards if has_dtensors(state_dict) else self._stage
-        push = _Push(
-            state_dict, reader, dtype, step, message, hashes_meanwhile=wait or cores() > HASHING_CORES
-        )
+        push = _Push(state_dict, reader, dtype, step, message, None if wait else self._buffer)
         publish = partial(self._publish, stage(push))
         self._failure = None
         keys = listed_keys(reader) or self._readers
@@ -215,18 +215,24 @@ class Publisher:
 
     def _stage(self, push: _Push) -> _Publish:
         tensors, signer = unwrapped(push.state_dict), self._signer_of(push)
-        files, peers = step_files(tensors, parse_dtype(push.dtype)), (HostPort.parse(self.start().address),)
+        dtype, peers = parse_dtype(push.dtype), (HostPort.parse(self.start().address),)
+        described, values = [describe(*each, dtype=dtype) for each in tensors.items()], Values(tensors)
         self._await_step()
         readers, folder = self._check(tensors.keys(), push.reader), directory_of(self._root, self.name) / NEXT
+        read_copy = copied(push.buffer, values, described)
+        files = step_files(described, read_copy or values.parts)
         with ExitStack() as stack:
             stack.enter_context(staging(folder))
             stack.callback((step := StagedStep(folder)).stop)
-            step.write(files, hashes_meanwhile=push.hashes_meanwhile)
-            self._copy_files(folder)
+            self._copy_files(folder, {each.name for each in files})
+            if read_copy is None:
+                step.write(files)
             staged = stack.pop_all()
 
         def publish() -> PublishedLink:
             with staged, store_of(self._root) as store:
+                if read_copy is not None:
+                    step.write(files)
                 return publish_link(
                     store,
                     folder,
@@ -254,7 +260,7 @@ class Publisher:
             return Intent(tensors, dtype, address, readers, signer)
 
         step = ShardedStep(ranks, self._root, self.name)
-        step.stage(intend, self._copy_files, hashes_meanwhile=push.hashes_meanwhile)
+        step.stage(intend, self._copy_files, push.buffer)
         self._is_leader = step.is_leader
         return step.publish
 
@@ -303,13 +309,13 @@ class Publisher:
             warnings.warn(text, stacklevel=5)
         return own if chosen is None else None
 
-    def _copy_files(self, folder: Path) -> None:
+    def _copy_files(self, folder: Path, taken: Set[str]) -> None:
         for path in self._files:
             with map_os_errors(f"cannot publish {str(path)!r}"):
                 for source in (
                     filter(_is_beside_weights, sorted(path.iterdir())) if on_disk.is_dir(path) else [path]
                 ):
-                    if on_disk.exists(folder / source.name):
+                    if source.name in taken or on_disk.exists(folder / source.name):
                         raise UsageError(f"the version would have two files named {source.name!r}")
                     shutil.copyfile(source, folder / source.name)
 
@@ -323,6 +329,7 @@ class Publisher:
         """
         try:
             self._await_step()
+            self._buffer.close()
             if self._ranks is not None:
                 self._ranks.close()
             until = time.monotonic() + self._linger_s

@@ -120,6 +120,7 @@ GGUF = pip("python", "gguf")
 HUB_JS = npm("hfjs", "@huggingface/hub@2")
 TRANSFORMERS = pip("hf", "transformers>=5.27", "torch>=2.16")
 TRAINERS = pip("hf", *TRANSFORMERS.packages, "accelerate", "lightning", "peft")
+VLLM = pip("vllm", "vllm==0.36.0")  # tests/heavy/vllm_on_cpu.py replaces private names of this release
 OLDER_TORCH = conda("python", "python=3.14", "pytorch=2.10=cpu*", "numpy", "pip")
 
 

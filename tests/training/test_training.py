@@ -108,6 +108,7 @@ def large_step(number):
 
 
 def test_a_large_step_is_written_as_shards_and_read_once(publisher, monkeypatch):
+    monkeypatch.setattr("megalfs.engine.formats.state_dict.ONE_FILE_BYTES_MAX", 6_000_000)
     monkeypatch.setattr("megalfs.engine.formats.state_dict.SHARD_BYTES_MAX", 3_000_000)
     tensors = large_step(1)
     with monkeypatch.context() as patch:
@@ -122,7 +123,11 @@ def test_a_large_step_is_written_as_shards_and_read_once(publisher, monkeypatch)
     np.testing.assert_equal(read, tensors)
 
 
-def test_without_waiting_the_tensors_are_copied_and_at_most_one_step_waits(publisher):
+@pytest.mark.parametrize("memory_share", [1 / 4, 0], ids=["in the buffer", "streamed"])
+def test_without_waiting_the_tensors_are_copied_and_at_most_one_step_waits(
+    publisher, monkeypatch, memory_share
+):
+    monkeypatch.setattr("megalfs.devices.staging.MEMORY_SHARE_MAX", memory_share)
     tensors = large_step(1)
     expected = publisher.push(tensors).oid
     with locked(directory_of(Root.open(Path("trainer"), create=False), "policy")):  # no snapshot can begin

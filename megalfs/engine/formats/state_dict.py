@@ -1,4 +1,4 @@
-"""Turns a trainer's tensors into the bytes of safetensors files. It imports no torch: the caller has done that.
+"""Lays out a trainer's tensors as safetensors files. It imports no torch: the caller has done that.
 
 The order depends only on types and names. So each tensor has the same file and offset in every step, and is aligned.
 """
@@ -18,7 +18,8 @@ from megalfs.engine.formats.layout import Tensor
 from megalfs.engine.formats.safetensors import write_header
 from megalfs.errors import UsageError
 
-SHARD_BYTES_MAX = 5 * 10**9  # of tensors; one core hashes a file, so more files use more cores
+ONE_FILE_BYTES_MAX = 5 * 10**9  # of tensors
+SHARD_BYTES_MAX = 10**9  # of a larger model; one core hashes a file, so more files use more cores
 # What torch.compile, activation checkpointing and FSDP put into the names of the modules that they wrap.
 _WRAPPERS = re.compile(r"(?<![^.])(?:_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 _DDP = "module."
@@ -33,12 +34,15 @@ _TYPES = {
     "float4_e2m1fn_x2": ("F4", 1),  # torch counts pairs, and safetensors numbers
 }  # fmt: skip
 _FLOATS = ("bfloat16", "float16", "float32", "float64")  # integers and quantized numbers are never cast
-_TORCH_CASTS = dict(zip(_FLOATS, ("bfloat16", "half", "float", "double"), strict=True))
+_NAMES = {dtype: name for name, (dtype, _) in _TYPES.items()}
 _WIDTHS = dict(_TYPES.values())
+
+type Read = Callable[[Tensor], Iterable[memoryview]]
+"""Yields the bytes of a tensor."""
 
 
 class StepFile(Struct, frozen=True):
-    """One file of a step. `parts` yields its bytes once, and copies only one tensor at a time from a GPU."""
+    """One file of a step. `parts` yields its bytes once. A part is valid until the next one is asked for."""
 
     name: str
     size: int
@@ -81,15 +85,14 @@ def parse_dtype(dtype: object) -> str:
     return name
 
 
-def step_files(tensors: Mapping[str, Any], dtype: str = "") -> list[StepFile]:
-    """`model.safetensors`, or shards with an index for more than `SHARD_BYTES_MAX`.
+def step_files(described: Sequence[Tensor], read: Read) -> list[StepFile]:
+    """`model.safetensors`, or shards with an index for more than `ONE_FILE_BYTES_MAX`.
 
     Raises:
-        UsageError: a value is no tensor, or only a placeholder.
+        UsageError: a tensor is only a placeholder.
     """
-    [shards] = shards_of([[describe(*each, dtype=dtype) for each in tensors.items()]])
-    files = [shard_file(*each, lambda name: bytes_of(tensors[name], dtype)) for each in shards.items()]
-    return files + index_files(shards)
+    [shards] = shards_of([described])
+    return [shard_file(*each, read) for each in shards.items()] + index_files(shards)
 
 
 def shards_of(writers: Sequence[Sequence[Tensor]]) -> list[dict[str, list[Tensor]]]:
@@ -100,7 +103,8 @@ def shards_of(writers: Sequence[Sequence[Tensor]]) -> list[dict[str, list[Tensor
     """
     ordered = [sorted(some, key=lambda each: (-_WIDTHS[each.dtype], each.name)) for some in writers]
     _check_gathered([*chain(*ordered)])
-    groups = [_dealt(some) if some else [] for some in ordered]
+    is_large = sum(tensor.length for tensor in chain(*ordered)) > ONE_FILE_BYTES_MAX
+    groups = [_dealt(some, SHARD_BYTES_MAX if is_large else math.inf) if some else [] for some in ordered]
     total = sum(map(len, groups))
     names = (f"model-{at:05}-of-{total:05}.safetensors" for at in range(1, total + 1))
     return [{next(names) if total > 1 else "model.safetensors": each for each in some} for some in groups]
@@ -127,12 +131,12 @@ def _check_gathered(described: list[Tensor]) -> None:
             )
 
 
-def _dealt(described: list[Tensor]) -> list[list[Tensor]]:
+def _dealt(described: list[Tensor], size_max: float) -> list[list[Tensor]]:
     """Fills one shard after another. A tensor above the limit has its own."""
     groups: list[list[Tensor]] = [[]]
     size = 0
     for tensor in described:
-        if size and tensor.length and size + tensor.length > SHARD_BYTES_MAX:
+        if size and tensor.length and size + tensor.length > size_max:
             groups.append([])
             size = 0
         groups[-1].append(tensor)
@@ -140,10 +144,10 @@ def _dealt(described: list[Tensor]) -> list[list[Tensor]]:
     return groups
 
 
-def shard_file(name: str, group: Sequence[Tensor], read: Callable[[str], memoryview]) -> StepFile:
-    """A safetensors file. `read` is called with the name of each tensor that has numbers, when its turn comes."""
+def shard_file(name: str, group: Sequence[Tensor], read: Read) -> StepFile:
+    """A safetensors file. `read` is called with each tensor that has numbers, when its turn comes."""
     header = write_header(group, {"format": "pt"})
-    contents = (read(tensor.name) for tensor in group if tensor.length)
+    contents = (part for tensor in group if tensor.length for part in read(tensor))
     return StepFile(name, len(header) + sum(tensor.length for tensor in group), chain([header], contents))
 
 
@@ -166,28 +170,6 @@ def describe(name: str, value: Any, whole_shape: Sequence[int] | None = None, dt
     return Tensor(name, known[0], shape, 0, length)
 
 
-def bytes_of(value: Any, dtype: str = "") -> memoryview:
-    """The numbers of a tensor, row after row and little-endian. With `dtype`, floats are cast to that type."""
-    if isinstance(value, np.ndarray | np.generic):
-        if dtype and value.dtype.name in _FLOATS and value.dtype.name != dtype:
-            value = _bfloat16_bits(value) if dtype == "bfloat16" else value.astype(dtype)
-        array = np.ascontiguousarray(
-            value, value.dtype.newbyteorder("<") if value.dtype.byteorder == ">" else None
-        )
-        return array.reshape(-1).view(np.uint8).data
-    if dtype and str(value.dtype).removeprefix("torch.") in _FLOATS:
-        value = getattr(
-            value.detach(), _TORCH_CASTS[dtype]
-        )()  # on its device, so that fewer bytes are copied
-    flat = value.detach().cpu().resolve_conj().resolve_neg().reshape(-1).contiguous()
-    uint8 = flat.new_empty(0, dtype=bool).byte().dtype  # torch casts no packed type, such as fp4
-    # numpy has no bfloat16. A tensor of one number counts as contiguous with any stride.
-    return memoryview(flat.as_strided((flat.numel(),), (1,)).view(uint8).numpy())
-
-
-def _bfloat16_bits(value: Any) -> np.ndarray:
-    """numpy has no bfloat16. It is the upper half of a float32, rounded to the nearest even number."""
-    single = np.asarray(value, np.float32).reshape(-1)
-    bits = single.view(np.uint32)
-    rounded = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16
-    return np.where(np.isnan(single), 0x7FC0, rounded).astype(np.uint16)
+def type_name(dtype: str) -> str:
+    """The name in torch and numpy of a type of safetensors; "" for one that they lack."""
+    return _NAMES.get(dtype, "")

@@ -1,4 +1,4 @@
-"""Writes the weights of a trainer's step, and hashes each file in a thread of its own."""
+"""Writes the weights of a trainer's step. The files are written side by side, and another thread hashes each."""
 
 import os
 import shutil
@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
+from megalfs.cpus import Progress, side_by_side
 from megalfs.engine.disk.files import write_all
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.net.threads import start_daemon
@@ -44,15 +45,14 @@ class StagedStep:
         self._arriving: list[ArrivingFile] = []
         self._hashing: dict[str, Future[EncodedManifest]] = {}
 
-    def write(self, files: Iterable[StepFile], *, hashes_meanwhile: bool) -> None:
-        """Returns when the files are written. Without `hashes_meanwhile`, the hashing begins only then."""
+    def write(self, files: Iterable[StepFile], *, is_ordered: bool = False) -> None:
+        """Returns when the files are written. With `is_ordered`, their parts are read one file after another."""
+        # Only files above a size get a thread.
+        works = [(0 if is_ordered else file.size, partial(self._write, file)) for file in files]
         with map_os_errors(f"cannot write the step in {str(self._folder)!r}"):
-            for file in files:
-                self._write(file, hashes_meanwhile=hashes_meanwhile)
-        for arriving in self._arriving:
-            arriving.advance(arriving.size)
+            list(side_by_side(works))
 
-    def _write(self, file: StepFile, *, hashes_meanwhile: bool) -> None:
+    def _write(self, file: StepFile, progress: Progress) -> None:
         path, arriving, offset = self._folder / file.name, ArrivingFile(file.size), 0
         with path.open("xb", buffering=0) as opened:
             self._arriving.append(arriving)
@@ -61,8 +61,8 @@ class StagedStep:
                 for at in range(0, len(part), WRITE_BYTES):
                     write_all(opened.fileno(), block := part[at : at + WRITE_BYTES], offset)
                     offset += len(block)
-                    if hashes_meanwhile:
-                        arriving.advance(offset)
+                    arriving.advance(offset)
+                progress(len(part))  # it raises after another file has failed
 
     def manifests(self) -> dict[str, EncodedManifest]:
         """Waits for the manifest of each file, by its name."""

@@ -46,13 +46,20 @@ class Share(Struct):
     Attributes:
         gathers: one for each round, in the order of its files.
         sends: for each round, the writers and the names of their tensors.
-        index: only for rank 0.
+        index, all_names: only for rank 0. The names are those of all ranks' files.
     """
 
     files: dict[str, list[Tensor]] = field(default_factory=dict)
     gathers: list[Gather] = field(default_factory=list)
     sends: dict[int, list[tuple[int, str]]] = field(default_factory=dict)
     index: list[StepFile] = field(default_factory=list)
+    all_names: set[str] = field(default_factory=set)
+
+    def needs(self, rank: int) -> list[str]:
+        """The tensors of which this rank must read its own part."""
+        written = (each.held.tensor.name for each in self.gathers if rank in dict(each.parts))
+        sent = (name for some in self.sends.values() for _, name in some)
+        return sorted({*written, *sent})
 
 
 def shape_of(box: Box) -> tuple[int, ...]:
@@ -80,7 +87,9 @@ def deal(ranks: Sequence[Mapping[str, Held]]) -> list[Share]:
         heapq.heapreplace(loads, (load + tensor.length, writer))
         dealt[writer].append(tensor)
     shares = [Share(files) for files in shards_of(dealt)]
-    shares[0].index = index_files({name: each for share in shares for name, each in share.files.items()})
+    files = {name: each for share in shares for name, each in share.files.items()}
+    shares[0].index = index_files(files)
+    shares[0].all_names = {*files, *(each.name for each in shares[0].index)}
     for writer, share in enumerate(shares):
         for number, tensor in enumerate(
             each for file in share.files.values() for each in file if each.length

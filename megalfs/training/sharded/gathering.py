@@ -10,9 +10,11 @@ from typing import Any
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch.distributed.tensor import DTensor, Shard
 
-from megalfs.engine.formats.state_dict import StepFile, bytes_of, describe, shard_file
+from megalfs.engine.formats.layout import Tensor
+from megalfs.engine.formats.state_dict import Read, StepFile, describe, shard_file
 from megalfs.errors import UsageError
 from megalfs.training.sharded.dealing import Box, Gather, Held, Share, shape_of
 from megalfs.training.sharded.ranks import Ranks
@@ -43,6 +45,17 @@ def held_of(name: str, value: Any, dtype: str) -> Held:
         if shape_of(box) != tuple(local.shape) and (all(box) or local.numel()):
             raise UsageError(f"the part of {name!r} has the shape {tuple(local.shape)}, not {shape_of(box)}")
     return Held(tensor, shape, box, is_plain=False)
+
+
+def local_part(value: Any) -> Any:
+    """What this rank has of a tensor."""
+    return value.to_local() if isinstance(value, DTensor) else value
+
+
+def part_of(held: Held, local: Any) -> Tensor:
+    """Describes that part, in the type in which the tensor is published."""
+    length = held.tensor.length // math.prod(held.shape) * math.prod(local.shape)
+    return replace(held.tensor, shape=tuple(local.shape), length=length)
 
 
 @lru_cache(1024)
@@ -89,11 +102,11 @@ def _box(shape: tuple[int, ...], cuts: tuple[_Cut, ...]) -> Box:
 class Gathering:
     """One rank's rounds. It takes part in all of them after an error too, since other ranks wait for it."""
 
-    def __init__(self, ranks: Ranks, share: Share, tensors: Mapping[str, Any], dtype: str) -> None:
+    def __init__(self, ranks: Ranks, share: Share, parts: Mapping[str, Tensor], read: Read) -> None:
         self._ranks = ranks
         self._share = share
-        self._tensors = tensors
-        self._dtype = dtype
+        self._parts = parts
+        self._read = read
         self._errors: list[Exception] = []
         # Both are allocated before the first round, and take memory only where they are written.
         size = max((each.held.tensor.length for each in share.gathers), default=0)
@@ -111,8 +124,8 @@ class Gathering:
         if self._errors:
             raise self._errors[0]
 
-    def _next(self, _name: str) -> memoryview:
-        return next(self._rounds)
+    def _next(self, _tensor: Tensor) -> list[memoryview]:
+        return [next(self._rounds)]
 
     @contextmanager
     def _going_on(self) -> Iterator[None]:
@@ -137,11 +150,15 @@ class Gathering:
 
     def _own(self, name: str) -> np.ndarray:
         """The bytes of this rank's part. If they cannot be read, others stand in, and the step is not published."""
-        value = self._tensors[name]
-        local = value.to_local() if isinstance(value, DTensor) else value
+        part = self._parts[name]
+        own, at = np.zeros(part.length, np.uint8), 0  # it takes memory only where it is written
         with self._going_on():
-            return np.require(np.frombuffer(bytes_of(local, self._dtype), np.uint8), requirements="W")
-        return np.zeros(describe(name, local, dtype=self._dtype).length, np.uint8)
+            for piece in self._read(part):
+                if len(piece) == part.length and not piece.readonly:  # torch sends no read-only memory
+                    return np.frombuffer(piece, np.uint8)
+                own[at : at + len(piece)] = piece
+                at += len(piece)
+        return own
 
     def _gather(self, gather: Gather) -> memoryview:
         held = gather.held

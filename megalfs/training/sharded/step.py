@@ -5,7 +5,7 @@ an ordinary snapshot. Its tree is that of the whole version, although the snapsh
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,8 @@ from msgspec import Struct
 
 from megalfs import on_disk
 from megalfs.api.arguments import store_of
+from megalfs.devices.staging import StagingBuffer, copied
+from megalfs.devices.values import Values
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree, TreeEntry
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.manifest_fields import EncodedManifest
@@ -29,7 +31,7 @@ from megalfs.engine.store.snapshots import NEXT, directory_of
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
 from megalfs.training.sharded.dealing import Held, Share, deal
-from megalfs.training.sharded.gathering import Gathering, held_of
+from megalfs.training.sharded.gathering import Gathering, held_of, local_part, part_of
 from megalfs.training.sharded.ranks import Ranks
 
 log = logging.getLogger(__name__)
@@ -87,7 +89,8 @@ class ShardedStep:
         self._step = StagedStep(self._folder)
         self._staged = ExitStack()
         self._tensors: Mapping[str, Any] = {}
-        self._dtype = ""
+        self._held: dict[str, Held] = {}
+        self._is_copied = False
         self._entry: PublishedPath | None = None
 
     @property
@@ -96,48 +99,61 @@ class ShardedStep:
         return self._plan.leader == self._ranks.rank
 
     def stage(
-        self, intend: Callable[[], Intent], add_files: Callable[[Path], None], *, hashes_meanwhile: bool
+        self,
+        intend: Callable[[], Intent],
+        add_files: Callable[[Path, Set[str]], None],
+        buffer: StagingBuffer | None,
     ) -> None:
-        """Returns when all tensors are written.
+        """Returns when this rank's tensors are copied into the buffer, or else when all tensors are written.
 
         Args:
-            add_files: called on rank 0 with the directory of its files.
+            add_files: called on rank 0 with the directory of its files, and the names that the weights take.
         """
         self._plan = self._ranks.agree(lambda: self._arrive(intend()), _plans)
         with ExitStack() as stack:
-            self._ranks.all_do(partial(self._prepare, stack))
-            self._ranks.all_do(partial(self._write, hashes_meanwhile=hashes_meanwhile))
-            self._ranks.hear_first(partial(add_files, self._folder))
+            self._ranks.all_do(partial(self._prepare, stack, buffer))
+            self._ranks.hear_first(partial(add_files, self._folder, self._plan.share.all_names))
+            # A rank without memory for a copy writes now, and the others join it from their threads.
+            if not self._is_copied:
+                self._ranks.all_do(self._write)
             self._staged = stack.pop_all()
 
     def _arrive(self, intent: Intent) -> _Arrival:
-        self._tensors, self._dtype, readers = intent.tensors, intent.dtype, intent.readers
+        self._tensors, readers = intent.tensors, intent.readers
         self._signer = intent.signer
         if readers is None and not self._ranks.rank:
             with store_of(self._root) as store:
                 readers = readers_of_name(store, self._name)
         root = self._root.identity.public_key(), self._root.owner().boot, self._folder
-        held = {name: held_of(name, each, self._dtype) for name, each in self._tensors.items()}
+        held = {name: held_of(name, each, intent.dtype) for name, each in self._tensors.items()}
+        self._held = held
         return _Arrival(held, root, intent.address, readers)
 
-    def _prepare(self, stack: ExitStack) -> None:
+    def _prepare(self, stack: ExitStack, buffer: StagingBuffer | None) -> None:
         if self.is_leader:
             stack.enter_context(staging(self._folder))
         stack.callback(self._step.stop)
-        self._gathering = Gathering(self._ranks, self._plan.share, self._tensors, self._dtype)
+        parts = {name: local_part(each) for name, each in self._tensors.items()}
+        needed = self._plan.share.needs(self._ranks.rank)
+        described = {name: part_of(self._held[name], parts[name]) for name in needed}
+        values = Values(parts)
+        read_copy = copied(buffer, values, list(described.values()))
+        self._gathering = Gathering(self._ranks, self._plan.share, described, read_copy or values.parts)
+        self._is_copied, self._tensors = read_copy is not None, {}
 
-    def _write(self, *, hashes_meanwhile: bool) -> None:
+    def _write(self) -> None:
         try:
-            self._step.write(self._gathering.files(), hashes_meanwhile=hashes_meanwhile)
+            self._step.write(self._gathering.files(), is_ordered=True)
         finally:
             self._gathering.finish()
         del self._gathering
-        self._tensors = {}
 
     def publish(self) -> PublishedLink:
         """Publishes the files on all machines, moves the name, and removes old steps on all machines."""
         ranks = self._ranks
         with self._staged:
+            if self._is_copied:
+                ranks.all_do(self._write)
             written = ranks.agree(self._hashed, _by_root)
             try:
                 # Only rank 0 knows the files beside the weights, so the others get the list from it.
