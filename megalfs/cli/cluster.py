@@ -22,6 +22,7 @@ def add_commands(commands: Commands) -> None:
     init.add_argument("--new-secret", action="store_true", help=text)
     text = "serve the published directories OWNER/NAME to the Hub's clients, as models of that id"
     add_many(init, "--hub-owner", str, "OWNER", text)
+    add_many(init, "--no-hub-owner", str, "OWNER", "give the ids OWNER/NAME back to the public Hub")
     join = add_command(actions, "join", _join, "make this machine a member, with the ticket")
     join.add_argument("file", metavar="FILE", help="a file with the ticket; - reads stdin")
     text = "leave another cluster; its files stay closed, and its secret stays in its file"

@@ -91,7 +91,7 @@ async def _lacking(
     node: PeerNode, keys: dict[HostPort, NodeKey], names: dict[str, str]
 ) -> dict[str, list[str]]:
     """An older node gives no answer, and lacks all owners. Nor does a mere tracker answer, but it has no clients."""
-    own = partial(tell_owners, node.settings)
+    own = partial(tell_owners, node)
     replies = await Members.of(node.naming).ask_each(keys, OWNERS, Owners(), own)
     told = {each.key: set(map(str.lower, each.found.names)) for each in replies}
     trackers = {keys.get(endpoint_of(each)) for each in node.settings.trackers}
@@ -102,7 +102,7 @@ async def _lacking(
         owner: sorted(
             escape_for_terminal(name) for key, name in shown.items() if owner not in told.get(key, ())
         )
-        for owner in sorted(set(map(str.lower, node.settings.hub_owners)).union(*told.values()))
+        for owner in sorted(set(map(str.lower, node.hub_owners)).union(*told.values()))
     }
     return {escape_for_terminal(owner): members for owner, members in lacking.items() if members}
 

@@ -7,8 +7,8 @@ import shlex
 import shutil
 import stat
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from getpass import getpass
 from io import UnsupportedOperation
@@ -24,7 +24,7 @@ from megalfs.cli.process import forget_cluster_source
 from megalfs.cli.settings_file import editing, read_value
 from megalfs.cli.ui import list_text
 from megalfs.config import config_files, load, paths
-from megalfs.config.values import parse_owner
+from megalfs.config.values import parse_owner, with_owners
 from megalfs.engine.disk.files import write_atomic, write_new
 from megalfs.engine.disk.json_files import read_json, write_json
 from megalfs.engine.disk.os_errors import map_os_errors
@@ -32,10 +32,11 @@ from megalfs.engine.net.interfaces import interfaces, ipv6_addresses
 from megalfs.engine.net.peer.cluster import fingerprint, read_secrets, still_valid
 from megalfs.engine.net.peer.sealed import SECRET_BYTES
 from megalfs.engine.net.sockets import reachable_host
+from megalfs.engine.protocol.orders import RELEASE, RESERVE, Order
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.protocol.ticket import TICKET_BYTES_MAX, TICKET_SCHEME, ClusterTicket
 from megalfs.engine.store.joining import closed_text, cluster_id, id_file, leave_cluster, not_its_settings
-from megalfs.engine.store.operator import HOW_TO_BECOME, operator_of
+from megalfs.engine.store.operator import HOW_TO_BECOME, operator_of, require_operator
 from megalfs.errors import BusyError, ConfigError, MegalfsError, NotFoundError, PolicyError, UsageError
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.sources import endpoint_of
@@ -75,9 +76,21 @@ def init_cluster(context: Context) -> int:
     trackers = _own_urls(context, settings) if is_own or context.args.address else last
     operator = private.public if private else settings.operator_key
     secret, *former = known if known and not is_new_secret else (secrets.token_bytes(SECRET_BYTES), *known)
-    owners = _with_owners(settings, context.args.hub_owner or ())
+    released = [parse_owner(each).lower() for each in context.args.no_hub_owner or ()]
+    owners = tuple(
+        each for each in _with_owners(settings, context.args.hub_owner or ()) if each.lower() not in released
+    )
+    orders = _owner_orders(context.args.hub_owner or (), released)
+    if orders and not is_new_operator:
+        require_operator(settings, "a change of the reserved owners")
     ticket = ClusterTicket(secret, trackers, operator, private, tuple(map(fingerprint, former)), owners)
     _write(context, path, settings, ticket, is_own=is_own)
+    if released:
+        with editing(path) as file:
+            file.put("hub_owners", list(owners) or None)
+        ui.note("a member whose ticket had that owner keeps it until: megalfs config unset hub_owners")
+    if orders and known:  # the first ticket of a cluster has its owners
+        _order_owners(context, orders)
     line = replace(ticket, operator_secret=private if context.args.operator else None).encode()
     _close_output(context)
     ui.answer(
@@ -112,11 +125,42 @@ def init_cluster(context: Context) -> int:
 
 
 def _with_owners(settings: Settings, more: Sequence[str]) -> tuple[str, ...]:
-    """No command takes an owner away, since its ids would then go upstream."""
-    owners: dict[str, str] = {}
-    for owner in (*settings.hub_owners, *map(parse_owner, more)):
-        owners.setdefault(owner.lower(), owner)
-    return tuple(owners.values())
+    """A ticket takes no owner away, since its ids would then go upstream."""
+    return with_owners(settings.hub_owners, tuple(map(parse_owner, more)))
+
+
+def _owner_orders(reserved: Sequence[str], released: Sequence[str]) -> list[Order]:
+    orders = [Order(RESERVE, each) for each in reserved if each.lower() not in released]
+    return orders + [Order(RELEASE, each) for each in released]
+
+
+def _order_owners(context: Context, orders: Sequence[Order]) -> None:
+    """Tells the members which owners are reserved. Those that are off learn it at their start."""
+    from megalfs.engine.cluster.errands import run_errand
+    from megalfs.engine.node.local_node import node_endpoints
+
+    settings = _settings_file(context)[1]
+    private = require_operator(settings, "--hub-owner")
+
+    async def decree(node: PeerNode) -> None:
+        if node.orders is not None:
+            await node.orders.decree(private, orders, node_endpoints(node.store.root))
+
+    with _scratch_store() if context.args.system else context.store(create=True) as store:
+        run_errand(store, settings, decree)
+
+
+@contextmanager
+def _scratch_store() -> Iterator[Store]:
+    """`--system` must not create a root for the user who types it."""
+    from megalfs.engine.store.blobs import Store
+    from megalfs.engine.store.root import Root
+
+    with (
+        TemporaryDirectory(prefix="megalfs-") as directory,
+        Store(Root.open(Path(directory), create=True)) as store,
+    ):
+        yield store
 
 
 def join_cluster(context: Context) -> int:
@@ -261,8 +305,6 @@ def _other_addresses(tracker: str, settings: Settings) -> list[str]:
 def _try_trackers(context: Context, trackers: Sequence[str]) -> list[str]:
     """Warns of each tracker that does not answer as a member. Returns the others."""
     from megalfs.engine.cluster.errands import run_errand
-    from megalfs.engine.store.blobs import Store
-    from megalfs.engine.store.root import Root
 
     async def ask(node: PeerNode, tracker: str) -> bool:
         endpoint = endpoint_of(tracker)
@@ -284,11 +326,7 @@ def _try_trackers(context: Context, trackers: Sequence[str]) -> list[str]:
     async def ask_all(node: PeerNode) -> list[bool]:
         return await asyncio.gather(*map(partial(ask, node), trackers))
 
-    # `--system` must not create a root for the user who types it.
-    with (
-        TemporaryDirectory(prefix="megalfs-") as directory,
-        Store(Root.open(Path(directory), create=True)) as store,
-    ):
+    with _scratch_store() as store:
         answers = run_errand(store, _settings_file(context)[1], ask_all)
     return [tracker for tracker, answers_well in zip(trackers, answers, strict=True) if answers_well]
 
@@ -321,8 +359,6 @@ def _write(context: Context, path: Path, settings: Settings, ticket: ClusterTick
         if _is_of(ticket, known) and ticket.secret not in known:
             _catch_up(context, known)
             _reload_node(context)
-    if known and _with_owners(settings, ticket.hub_owners) != settings.hub_owners:
-        context.ui.warn("a running node sends the new owner's ids to the public Hub until its restart")
     if settings.trusted_keys:
         context.ui.warn(
             "trusted_keys is set, so only its keys are followed; for the members' names: "
@@ -442,7 +478,9 @@ def _say_what_to_start(context: Context, path: Path, before: Settings) -> None:
         how = "(re)start the node: systemctl restart megalfs"
     elif not is_running:
         how = "start the node: megalfs node start --detach"
-    elif before == _settings_file(context)[1]:
+    elif before == replace(
+        _settings_file(context)[1], hub_owners=before.hub_owners
+    ):  # those travel as orders
         how = "the node runs already"
     else:
         how = "restart the node: megalfs node stop && megalfs node start --detach"

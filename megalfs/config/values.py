@@ -24,6 +24,14 @@ def parse_word(text: str) -> str:
     return text
 
 
+def with_owners(owners: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:
+    """Adds owners. Case does not count, and the first spelling stays."""
+    spellings: dict[str, str] = {}
+    for owner in (*owners, *more):
+        spellings.setdefault(owner.lower(), owner)
+    return tuple(spellings.values())
+
+
 def parse_owner(text: str) -> str:
     """The part of a Hub id before its slash. Raises ConfigError."""
     if not re.fullmatch(r"\w[\w.-]{0,95}", text, re.ASCII) or "--" in text:

@@ -521,7 +521,7 @@ def found_models(node: PeerNode, cache: HfCache) -> FoundModels:
     """The node's `found`; the first service that needs it creates it."""
 
     def make() -> FoundModels:
-        made = FoundModels(node.store, Places.of(cache, node.settings.hub_caches), node.settings.hub_owners)
+        made = FoundModels(node.store, Places.of(cache, node.settings.hub_caches), lambda: node.hub_owners)
         node.announcer.add(Provider(services=made.announced.markers, found=made.announced.files))
         return made
 

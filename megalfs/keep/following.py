@@ -82,7 +82,7 @@ class Following:
             .removeprefix("spaces/")
             .removeprefix("kernels/")
         )
-        return self._reserved if is_reserved(self._node.settings.hub_owners, owner) else self._hub
+        return self._reserved if is_reserved(self._node.hub_owners, owner) else self._hub
 
     @property
     def withdrawn(self) -> set[str]:

@@ -381,6 +381,10 @@ def check_model(store: Store, version: Version, selects: Callable[[str], bool] |
         tree = Tree.decode(store.read_bytes(Oid.parse(version.oid), bytes_max=TREE_BYTES_MAX))
         verdict = judge_files({each.path: each.size for each in tree.entries}, path.joinpath, selects)
     command = "publish --name" if has_publisher(version.name) else "pull"
+    if has_publisher(version.name):
+        verdict = verdict.as_published()
+    for doubt in verdict.doubts[:1]:
+        log.warning("%s: %s", version.name, doubt)
     verdict.check(f"the version {path.name}", f"{command} takes a part on purpose with --allow-incomplete")
 
 

@@ -22,4 +22,11 @@ def judge_files(
             return None if (place := place_of(path)) is None else place.read_bytes()
         return None
 
-    return judge(sizes, read, selects)
+    def read_start(path: str, count: int) -> bytes | None:
+        if (place := place_of(path)) is None:
+            return None
+        with suppress(OSError), place.open("rb") as file:
+            return file.read(count)
+        return None
+
+    return judge(sizes, read, selects, read_start)

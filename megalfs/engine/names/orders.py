@@ -8,17 +8,19 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from megalfs.engine.names.outsiders import forget_outsiders
 from megalfs.engine.net.peer.cluster import fingerprint, still_valid
 from megalfs.engine.net.tasks import Tasks, jittered, repeat, wait_at_most
-from megalfs.engine.protocol.orders import ORDERS, SWAPS_MAX, Order, OrderBook, Swap
+from megalfs.engine.protocol.orders import ORDERS, RESERVE, SWAPS_MAX, Order, OrderBook, Swap
+from megalfs.engine.store.operator import operator_of
 from megalfs.engine.store.order_file import read_orders, store_orders
 from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import Asker
-from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, RemoteProtocolError
+from megalfs.errors import ConfigError, MegalfsError, NotAuthorisedError, NotFoundError, RemoteProtocolError
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.sources import endpoint_of
 
@@ -52,6 +54,7 @@ class Orders:
         self._store = store
         self._root = store.root
         self._asked_with = b""  # the newest secret that a member with the same book has proven
+        self._has_agreed = False  # with another member, on the whole book
         self._settings = settings
         self._peers = peers
         self._stand_ins = stand_ins
@@ -60,6 +63,7 @@ class Orders:
         self._storing = asyncio.Lock()
         self._loading: asyncio.Task[None] | None = None
         self._refreshing: asyncio.Task[None] | None = None
+        self._confirming: asyncio.Task[object] | None = None
         self._watches: dict[HostPort, asyncio.Task[None]] = {}
         peers.calls.serve(ORDERS, self._answer)
 
@@ -91,6 +95,18 @@ class Orders:
         await self._load()
         await self._swap_with_all([], self.book)
 
+    async def confirm(self) -> None:
+        """Asks for the present orders at each call, until a member has answered. A silent one is hardly awaited."""
+        await self._load()
+        if self._has_agreed:
+            return
+        if self._confirming is None or self._confirming.done():
+            ask = partial(self._swap, book=self.book)
+            self._confirming = self._tasks.start(
+                ask_all(self._peers, self._endpoints(), ask, is_optional=True)
+            )
+        await asyncio.shield(self._confirming)
+
     async def _load(self) -> None:
         async def load() -> None:
             self._set(await asyncio.to_thread(read_orders, self._root, self.book))
@@ -106,9 +122,26 @@ class Orders:
         book = self.book.with_new(private, orders, now=time.time())  # noqa: TID251 - read on other machines
         return await self._swap_with_all(own_node, book)
 
+    async def decree(
+        self, private: SigningKey, orders: Iterable[Order], own_node: Sequence[HostPort]
+    ) -> None:
+        """As `give`, but the orders count even if no member runs. This root's next node passes them on."""
+        await self.refresh()
+        await self._adopt(self.book.with_new(private, orders, now=time.time()).lines)  # noqa: TID251 - as in `give`
+        await self._swap_with_all(own_node, self.book)
+
+    async def _reserve_own_owners(self) -> None:
+        """The `hub_owners` of an operator's node hold on all members."""
+        wanted = [Order(RESERVE, each) for each in self._settings.hub_owners]
+        with suppress(ConfigError):  # each command that needs the key reports its fault
+            if not all(map(self.book.decides, wanted)) and (private := operator_of(self._settings)):
+                await self.refresh()
+                await self.decree(private, [each for each in wanted if not self.book.decides(each)], ())
+
     async def run(self) -> None:
         """Follows the orders until it is cancelled."""
         await self._load()
+        await self._reserve_own_owners()
         await repeat(self._watch_all, LOOK_S)
 
     async def close(self) -> None:
@@ -179,6 +212,7 @@ class Orders:
         return fingerprint(self._peers.cluster.secrets[0]) in self._peers.cluster.proven_by(key)
 
     def _note_agreement(self, key: NodeKey) -> None:
+        self._has_agreed = True
         if self._is_new(key):
             self._asked_with = self._peers.cluster.secrets[0]
 

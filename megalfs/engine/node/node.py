@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from msgspec.structs import replace
 
 from megalfs.config import Settings
+from megalfs.config.values import with_owners
 from megalfs.engine.disk.mounts import MountHangError
 from megalfs.engine.disk.page_cache import page_cache
 from megalfs.engine.formats.ids import ManifestId, Oid
@@ -191,6 +192,11 @@ class PeerNode:
     def found(self) -> FoundFiles | None:
         """The models on this disk, once a pull or a service has opened their caches."""
         return self.foreign.found
+
+    @property
+    def hub_owners(self) -> tuple[str, ...]:
+        """The reserved owners: those of the settings, and those of the operator's orders."""
+        return with_owners(self.settings.hub_owners, self.orders.book.hub_owners if self.orders else ())
 
     @property
     def link_port(self) -> int:

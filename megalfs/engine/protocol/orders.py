@@ -1,4 +1,4 @@
-"""The orders of a cluster's operator: which key owns a name, which machines keep it, and which free old versions.
+"""The orders of a cluster's operator: which key owns a name, which machines keep it, which owners are reserved.
 
 An order has a subject, and replaces the earlier order on that subject. So two members can merge their books in any
 sequence, and all end with the same one. Only the operator's key signs orders. No order has a path or a command.
@@ -23,6 +23,7 @@ from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.syntax.node_key import NodeKey
 
 OWNER, KEEP, DROP, GC = "owner", "keep", "drop", "gc"
+RESERVE, RELEASE = "reserve", "release"  # the order's `name` is an owner of the Hub, as in `hub_owners`
 END_SECRET = "end-secret"  # noqa: S105 - a verb; the order's `name` is the secret's fingerprint
 ORDERS_MAX = 20_000
 ORDERS_PER_SWAP_MAX = 500  # an order has at most 1 KiB
@@ -52,6 +53,8 @@ class Order(Struct, frozen=True, omit_defaults=True):
     @property
     def subject(self) -> Subject:
         """What the order decides."""
+        if self.verb in {RESERVE, RELEASE}:
+            return RESERVE, self.name.lower(), ""
         return KEEP if self.verb == DROP else self.verb, self.name, self.pattern
 
 
@@ -144,6 +147,15 @@ class OrderBook:
     def ended_secrets(self) -> set[str]:
         """The fingerprints of the secrets that make no member any more."""
         return {each.name for each in self.orders if each.verb == END_SECRET}
+
+    @cached_property
+    def hub_owners(self) -> tuple[str, ...]:
+        """The owners of the Hub that are reserved for the cluster."""
+        return tuple(each.name for each in self.orders if each.verb == RESERVE)
+
+    def decides(self, order: Order) -> bool:
+        """Whether this book has an order on the same subject."""
+        return order.subject in self._signed
 
     def owner_of(self, name: str) -> NodeKey | None:
         """The owner that an order gives a name."""

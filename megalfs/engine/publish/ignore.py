@@ -8,6 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.engine.disk.paths import check_regular
+from megalfs.engine.protocol.pathrules import parents_of
 from megalfs.errors import UsageError
 from megalfs.syntax.text import decode_text
 
@@ -87,6 +88,12 @@ def read_rules(path: Path, prefix: str) -> list[IgnoreRule]:
 def is_ignored(rules: Sequence[IgnoreRule], name: str, *, is_directory: bool) -> bool:
     """The last matching rule decides. The caller does not enter ignored directories."""
     return bool(verdict(rules, name, is_directory=is_directory))
+
+
+def is_below_ignored(rules: Sequence[IgnoreRule], name: str) -> bool:
+    """Whether a file is ignored, or a directory above it."""
+    above = any(is_ignored(rules, each, is_directory=True) for each in parents_of(name))
+    return above or is_ignored(rules, name, is_directory=False)
 
 
 def verdict(rules: Sequence[IgnoreRule], name: str, *, is_directory: bool) -> bool | None:

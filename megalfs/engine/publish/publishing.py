@@ -256,8 +256,8 @@ def check_model(
     verdict = judge_files(sizes, top.joinpath, selects)
     if needs_whole:
         verdict.check(repr(str(path)))
-    is_part = bool(verdict.faults or (found and found.left_out and judge_files(sizes, top.joinpath).faults))
-    return is_part, verdict.warnings(repr(str(path)))
+    unfiltered = judge_files(sizes, top.joinpath) if found and found.left_out else verdict
+    return bool(unfiltered.as_published().faults), verdict.warnings(repr(str(path)))
 
 
 def _note_cached(store: Store, path: Path, found: Scan | None) -> None:
@@ -388,17 +388,18 @@ def left_out_note(found: Scan, count: int) -> str:
     """The message about skipped files. Files that the user did not exclude come first."""
     items = sorted(found.left_out.items(), key=lambda item: item[1] == EXCLUDED)
     names = [name if why == EXCLUDED else f"{name} ({why})" for name, why in items]
-    return f"left out {count} file{'s' if count != 1 else ''}: {_some(names)}"
+    return f"left out {count} file{'s' if count != 1 else ''}: {some_names(names)}"
 
 
 def _still_served_notes(store: Store, found: Scan) -> Iterator[str]:
     top = found.directory.resolve()
     served = [name for name in found.left_out if store.at(top / name) or store.index.below(top / name)]
     if served:
-        yield f"published earlier and still served: {_some(served)}; megalfs unpublish PATH stops that"
+        yield f"published earlier and still served: {some_names(served)}; megalfs unpublish PATH stops that"
 
 
-def _some(names: Sequence[str]) -> str:
+def some_names(names: Sequence[str]) -> str:
+    """The first names of a list, for a message."""
     more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
     return ", ".join(map(escape_for_terminal, names[:NAMES_SHOWN_MAX])) + more
 
@@ -409,7 +410,7 @@ def _hidden_notes(directory: Path, names: Sequence[str]) -> Iterator[str]:
         found[0] for name in names if (found := _HIDDEN.match(name)) and found[1] not in HARMLESS
     )
     if hidden:
-        yield f"the hidden files of {directory.absolute().name} are published too: {_some(list(hidden))}"
+        yield f"the hidden files of {directory.absolute().name} are published too: {some_names(list(hidden))}"
 
 
 def link_of(

@@ -91,9 +91,9 @@ def cached_id(folder: str) -> Oid:
 class FoundModels:
     """The models that one store can use. Thread-safe; methods block unless they use the last scan."""
 
-    def __init__(self, store: Store, places: Places, owners: Sequence[str] = ()) -> None:
+    def __init__(self, store: Store, places: Places, owners: Callable[[], Sequence[str]] = tuple) -> None:
         """The folders of the reserved `owners` are left out: they have copies of names, which keep their readers."""
-        self._is_reserved = partial(is_reserved_folder, owners)
+        self._is_reserved: Callable[[str], bool] = lambda folder: is_reserved_folder(owners(), folder)
         self._store = store
         self._places = places
         self.announced = Announced()

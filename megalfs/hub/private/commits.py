@@ -9,10 +9,11 @@ import shutil
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from megalfs import on_disk
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
@@ -23,11 +24,12 @@ from megalfs.engine.disk.models import judge_files
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.syncs import sync_files
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.formats.whole import half_rewritten, series_among
+from megalfs.engine.formats.whole import Verdict, half_rewritten, replaced_layouts, series_among
 from megalfs.engine.protocol.revisions import waiting_name
 from megalfs.engine.publish.live import remove_newest, remove_snapshots
-from megalfs.engine.publish.publishing import link_of, publish_path
-from megalfs.engine.publish.scan import Allowed
+from megalfs.engine.publish.omissions import Omissions
+from megalfs.engine.publish.publishing import left_out_note, link_of, publish_path, some_names
+from megalfs.engine.publish.scan import Allowed, scan
 from megalfs.engine.store.snapshots import NEXT, directory_of, live_directory, locked, snapshots_in
 from megalfs.engine.writing.link_file import hard_link
 from megalfs.errors import NotFoundError, UsageError
@@ -72,6 +74,13 @@ class Commit(Struct, frozen=True):
     files: Mapping[str, tuple[str, int | None]]
     written: frozenset[str]
     may_wait: bool
+
+
+class Outcome(NamedTuple):
+    """The version of a commit, and what its client must be told."""
+
+    oid: Oid
+    notes: list[str]
 
 
 def drop_command(name: str) -> str:
@@ -135,12 +144,15 @@ class Commits:
                 placed[oid] = target
         return missing
 
-    def publish(self, commit: Commit, stage: Path) -> tuple[Oid, str]:
-        """Publishes a gathered directory. Returns the version, and why it waits; "" if it does not."""
+    def publish(self, commit: Commit, stage: Path) -> Outcome:
+        """Publishes a gathered directory. Raises IncompleteError if the commit brings a defect."""
         with map_os_errors("cannot store the upload"):
+            commit, notes = self._pruned(commit, stage)
             sizes = {path: (stage / path).stat().st_size for path in commit.files}
-            faults = judge_files(sizes, stage.joinpath).faults
-            why = faults[0] if faults else half_rewritten(sizes, commit.written.__contains__) or ""
+            verdict = judge_files(sizes, stage.joinpath).as_published(new=commit.written)
+            Verdict(tuple(verdict.defects.values())).check("the upload", "mend that, and upload again")
+            notes += verdict.doubts
+            why = next(iter(verdict.faults), "") or half_rewritten(sizes, commit.written.__contains__)
             if why and not commit.may_wait:
                 raise UsageError(
                     f"another unfinished upload to {commit.name} waits, and this one would too: {why}",
@@ -150,22 +162,40 @@ class Commits:
             with locked(directory := directory_of(self._store.root, name), NEXT):
                 shutil.rmtree(directory / NEXT, ignore_errors=True)
                 try:
-                    oid = self._sign(commit, name, stage.rename(directory / NEXT), is_part=bool(why))
+                    oid = self._sign(commit, name, stage.rename(directory / NEXT))
                 finally:
                     shutil.rmtree(directory / NEXT, ignore_errors=True)
             if why:
                 note = Waiting(commit.name, commit.base, str(oid), commit.written, time.time())  # noqa: TID251
                 self._notes.mkdir(mode=0o700, exist_ok=True)
                 write_atomic(self._note(commit.name), msgspec.json.encode(note), durable=True)
+                notes.insert(
+                    0, f"the upload is stored as {name}, and {commit.name} waits for the next commit: {why}"
+                )
             elif on_disk.exists(self._note(commit.name)):
                 self._end_waiting(commit.name)
-        return oid, why
+        return Outcome(oid, notes)
 
-    def _sign(self, commit: Commit, name: str, stage: Path, *, is_part: bool) -> Oid:
+    def _pruned(self, commit: Commit, stage: Path) -> tuple[Commit, list[str]]:
+        """Takes out the files that are never published, and the layouts that the commit replaces. Says which."""
+        found = scan(stage, omissions=Omissions.of(self._store.root))
+        sizes = {each.name: each.size for each in found.files}
+        replaced = replaced_layouts(sizes, lambda path: (stage / path).read_bytes(), commit.written)
+        notes = [left_out_note(found, found.count_left_out())] if found.left_out else []
+        if replaced:
+            notes.append(f"the new weights replace {some_names(sorted(replaced))}")
+        files = {path: each for path, each in commit.files.items() if path in sizes and path not in replaced}
+        if not files:
+            raise UsageError(f"the commit has no file that may be published: {'; '.join(notes)}")
+        for path in replaced:
+            (stage / path).unlink()
+        return replace(commit, files=files), notes
+
+    def _sign(self, commit: Commit, name: str, stage: Path) -> Oid:
         """The name moves only when each file has the claimed SHA-256, and is on the disk."""
         store, signer = self._store, signer_for(self._settings, message=commit.message)
         signer.check(store, name)
-        entry = publish_path(store, stage, name=name, live=name, allowed=Allowed(part=is_part))
+        entry = publish_path(store, stage, name=name, live=name, allowed=Allowed(part=True))  # it is judged
         try:
             tree = Tree.decode(store.read_bytes(entry.oid, bytes_max=TREE_BYTES_MAX))
             found = {each.path: str(each.oid) for each in tree.entries}

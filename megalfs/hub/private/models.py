@@ -123,7 +123,7 @@ class Models:
         owner, _, rest = repo.name.partition("/")
         if repo.kind != "models" or not rest:
             raise NotFoundError(f"{repo.path} is no model, and the cluster offers only models as OWNER/NAME")
-        owners = (each for each in self._node.settings.hub_owners if each.lower() == owner.lower())
+        owners = (each for each in self._node.hub_owners if each.lower() == owner.lower())
         return list(dict.fromkeys([*(f"{each}/{rest}" for each in owners), repo.name]))
 
     async def record(self, repo: HfRepo, revision: str) -> NameRecord:
@@ -186,8 +186,12 @@ class Models:
 
     async def content(self, wanted: WantedFile) -> bytes:
         """The bytes of a small file, such as an index."""
-        async with self._here(wanted.oid, wanted.file.size, wanted.reasons):
-            return await asyncio.to_thread(self._node.store.read_bytes, wanted.oid, bytes_max=SMALL_BYTES_MAX)
+        return await self.small_file(wanted.oid, wanted.file.size, wanted.reasons)
+
+    async def small_file(self, oid: Oid, size: int, reasons: Reasons) -> bytes:
+        """As `content`, by the oid."""
+        async with self._here(oid, size, reasons):
+            return await asyncio.to_thread(self._node.store.read_bytes, oid, bytes_max=SMALL_BYTES_MAX)
 
     @asynccontextmanager
     async def _here(self, oid: Oid, size: int, reasons: Reasons) -> AsyncIterator[None]:
@@ -219,9 +223,7 @@ class Models:
         if self._listed is not None:
             with suppress(MegalfsError):
                 found.update(await self._listed())
-        return sorted(
-            each for each in found if "/" in each and is_reserved(self._node.settings.hub_owners, each)
-        )
+        return sorted(each for each in found if "/" in each and is_reserved(self._node.hub_owners, each))
 
     async def revisions(self, name: str) -> list[str]:
         """The channels and labels of a name."""

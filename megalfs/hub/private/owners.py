@@ -7,7 +7,7 @@ from msgspec import Struct
 from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
 
 if TYPE_CHECKING:
-    from megalfs.config import Settings
+    from megalfs.engine.node.node import PeerNode
     from megalfs.engine.swarm.calls import Asker
 
 
@@ -20,6 +20,6 @@ class Owners(Struct):
 OWNERS = RemoteCall("hub_owners", Owners, Owners, Callers.MEMBERS)
 
 
-async def tell_owners(settings: Settings, _asker: Asker, _question: Owners) -> Owners:
+async def tell_owners(node: PeerNode, _asker: Asker, _question: Owners) -> Owners:
     """Handles `hub_owners`."""
-    return Owners(settings.hub_owners)
+    return Owners(node.hub_owners)

@@ -2,7 +2,7 @@
 
 import hmac
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 
 from aiohttp import web
@@ -42,14 +42,21 @@ _NOT_OFFERED = (
 class PrivateRoutes:
     """One for each node."""
 
-    def __init__(self, settings: Settings, store: Store, reads: Reads, uploads: Uploads) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        store: Store,
+        owners: Callable[[], Sequence[str]],
+        reads: Reads,
+        uploads: Uploads,
+    ) -> None:
         self.token = read_token_file(settings.hub_token, "hub_token")
         if self.token and not self.token.startswith(TOKEN_PREFIX):
             raise ConfigError(
                 f"hub_token: the token must begin with {TOKEN_PREFIX}, so that no node sends it upstream",
                 hint=f"make one with: echo {TOKEN_PREFIX}$(openssl rand -hex 32)",
             )
-        self._owners = settings.hub_owners
+        self._owners = owners
         self._store = store
         self._reads = reads
         self._uploads = uploads
@@ -57,8 +64,8 @@ class PrivateRoutes:
     def takes(self, request: web.Request) -> bool:
         """Whether a request must not go upstream. A model's card does not say whose it is."""
         if request.path in {"/api/validate-yaml", CREATE_PATH} or request.path.startswith(SESSIONS_PATH):
-            return bool(self._owners)
-        return names_reserved(self._owners, request.path, request.query.values())
+            return bool(self._owners())
+        return names_reserved(self._owners(), request.path, request.query.values())
 
     def admits(self, request: web.Request) -> bool:
         """Whether a request is for these routes and has the token. It may then come from any address."""

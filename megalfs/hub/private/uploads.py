@@ -5,7 +5,7 @@ import hashlib
 import re
 import shutil
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 from aiohttp import web
 from msgspec import Struct
@@ -19,23 +19,27 @@ from megalfs.engine.node.http.bodies import Body, read_body, read_long_body
 from megalfs.engine.protocol.pathrules import escape_for_terminal, paths_fault
 from megalfs.engine.protocol.remarks import MESSAGE_CHARS_MAX, parse_message
 from megalfs.engine.protocol.revisions import split_revision, waiting_name
+from megalfs.engine.publish.ignore import is_below_ignored, parse_rules
+from megalfs.engine.publish.publishing import some_names
 from megalfs.engine.publish.unpublishing import forget_files
 from megalfs.engine.store.blobs import Store
 from megalfs.errors import NotFoundError, TemporaryError, UsageError
 from megalfs.hub.core.owners import is_reserved
 from megalfs.hub.core.values import HfRepo
-from megalfs.hub.private.commits import Commit, Commits, Waiting, drop_command, written_after
+from megalfs.hub.private.commits import Commit, Commits, Outcome, Waiting, drop_command, written_after
 from megalfs.hub.private.models import COMMIT_DIGITS, EMPTY, MAIN, Model, Models, revision_name
 from megalfs.hub.private.parsing import FILE_BYTES_MAX, Line, Sha256, Size, commit_line, decoded, shard_files
 from megalfs.hub.private.sessions import IDLE_S, Session, Sessions
 from megalfs.hub.proxy.refusals import refusal
 
 CREATE_PATH = "/api/repos/create"
+BATCH_PATH = "/{owner}/{name}.git/info/lfs/objects/batch"  # here a client begins an upload by LFS
 SESSIONS_PATH = "/api/uploads/"
 INLINE_BYTES_MAX = 64 << 10  # of a file that travels in its commit
 PART_BYTES_MAX = 80 << 20  # of a xorb or a shard; hf_xet sends up to 64 MiB
 LINE_BYTES_MAX = 16 << 20
 LINES_MAX = 100_000
+WARNING_CHARS_MAX = 2000
 SWEEP_S = 60.0
 Handler = Callable[..., Awaitable[web.Response]]
 _REPO = r"(?P<repo>[^/]+/[^/]+)"
@@ -54,8 +58,9 @@ class _Offer(Struct):
     size: Size
 
 
-class _Offers(Struct):
+class _Offers(Struct, rename="camel"):
     files: list[_Offer]
+    git_ignore: str | None = None
 
 
 class _Object(Struct):
@@ -67,12 +72,6 @@ class _Batch(Struct):
     objects: list[_Object]
 
 
-def batch_paths(settings: Settings) -> set[str]:
-    """The routes at which clients begin an upload by LFS."""
-    owners = (spelled for each in settings.hub_owners for spelled in (each, each.lower()))
-    return {f"/{owner}/{{name}}.git/info/lfs/objects/batch" for owner in owners}
-
-
 class Uploads:
     """One for each node. Its caller has checked that the client may upload."""
 
@@ -80,13 +79,14 @@ class Uploads:
         self,
         store: Store,
         settings: Settings,
+        owners: Callable[[], Sequence[str]],
         now: Callable[[], float],
         models: Models,
         done: Callable[[], None],
     ) -> None:
         """`done` is called after each commit."""
         self._store = store
-        self._owners = settings.hub_owners
+        self._owners = owners
         self._models = models
         self._done = done
         self._sessions = Sessions(store.root.host / "hub-uploads", now)
@@ -110,8 +110,7 @@ class Uploads:
     async def start(self) -> None:
         """Removes what the last node has left."""
         await asyncio.to_thread(shutil.rmtree, self._sessions.directory, ignore_errors=True)
-        if self._owners:
-            self._tasks.keep_running(repeat, self._sweep, SWEEP_S)
+        self._tasks.keep_running(repeat, self._sweep, SWEEP_S)
 
     async def close(self) -> None:
         """Stops sweeping."""
@@ -156,8 +155,10 @@ class Uploads:
     async def _create(self, request: web.Request) -> web.Response:
         asked = decoded(await read_body(request), _Creation)
         repo = f"{asked.organization}/{asked.name}" if asked.organization else asked.name
-        if asked.type not in {None, "model"} or not (asked.organization and is_reserved(self._owners, repo)):
-            ids = " or ".join(f"{each}/NAME" for each in self._owners)
+        if asked.type not in {None, "model"} or not (
+            asked.organization and is_reserved(self._owners(), repo)
+        ):
+            ids = " or ".join(f"{each}/NAME" for each in self._owners())
             return refusal(
                 501, f"this node takes only models named {ids}; unset HF_ENDPOINT to write to the Hub"
             )
@@ -182,11 +183,23 @@ class Uploads:
 
     async def _preupload(self, request: web.Request, repo: str, revision: str) -> web.Response:
         """Names no present oid. The client then commits unchanged shards too, and they count as written."""
-        offers = decoded(await read_body(request), _Offers).files
-        await self._allowed(request, repo, revision)
-        modes = {each.path: "lfs" if each.size > INLINE_BYTES_MAX else "regular" for each in offers}
-        files = [{"path": path, "uploadMode": mode, "shouldIgnore": False} for path, mode in modes.items()]
-        return web.json_response({"files": files})
+        offers = decoded(await read_body(request), _Offers)
+        _, base = await self._allowed(request, repo, revision)
+        # As at the Hub, only the top `.gitignore` counts: that of this upload, else that of the repository.
+        text = offers.git_ignore
+        if text is None and (file := base.files.get(".gitignore")) and file.oid and file.size:
+            text = (await self._models.small_file(file.oid, file.size, base.reasons)).decode(errors="replace")
+        ignored = await asyncio.to_thread(_ignored, text or "", offers.files)
+        files = [
+            {
+                "path": each.path,
+                "uploadMode": "lfs" if each.size > INLINE_BYTES_MAX else "regular",
+                "shouldIgnore": each.path in ignored,
+            }
+            for each in offers.files
+        ]
+        notes = [f".gitignore leaves out {some_names(sorted(ignored))}"] if ignored else []
+        return web.json_response({"files": files}, headers=_warning(notes))
 
     def _begin(self, request: web.Request, repo: str) -> str:
         """The URL of a new session."""
@@ -224,15 +237,9 @@ class Uploads:
     async def _commit(self, request: web.Request, repo: str, revision: str) -> web.Response:
         lines = await _read_commit(request, self._sessions.begin(repo.lower()))
         # A client that leaves must not end the turn while a thread still publishes.
-        name, oid, why = await asyncio.shield(
-            asyncio.create_task(self._apply(request, repo, revision, lines))
-        )
-        commit, headers = str(oid)[:COMMIT_DIGITS], {}
-        if why:
-            text = (
-                f"the upload is stored as {waiting_name(name)}, and {name} waits for the next commit: {why}"
-            )
-            headers["X-HF-Warning"] = f"{commit}; {escape_for_terminal(text)}"
+        outcome = await asyncio.shield(asyncio.create_task(self._apply(request, repo, revision, lines)))
+        commit = str(outcome.oid)[:COMMIT_DIGITS]
+        headers = _warning(outcome.notes)
         url = f"{request.scheme}://{request.host}/{repo}/commit/{commit}"
         return web.json_response({"success": True, "commitOid": commit, "commitUrl": url}, headers=headers)
 
@@ -253,7 +260,7 @@ class Uploads:
 
     async def _apply(
         self, request: web.Request, repo: str, revision: str, lines: list[tuple[str, Line]]
-    ) -> tuple[str, Oid, str]:
+    ) -> Outcome:
         async with self._turn:
             name, current = await self._allowed(request, repo, revision)
             named = {line.path for key, line in lines if key in {"file", "lfsFile"}}
@@ -278,10 +285,21 @@ class Uploads:
                     oid = Oid.parse(commit.files[path][0])
                     await self._models.fetch(oid, known[str(oid)], stage / path, base.reasons)
                     await asyncio.to_thread(forget_files, self._store, {stage / path: oid})
-                return name, *await in_daemon_thread(self._commits.publish, commit, stage)
+                return await in_daemon_thread(self._commits.publish, commit, stage)
             finally:
                 self._done()
                 await asyncio.to_thread(shutil.rmtree, stage, ignore_errors=True)
+
+
+def _ignored(gitignore: str, offers: Sequence[_Offer]) -> set[str]:
+    rules = parse_rules(gitignore.removeprefix("\ufeff").splitlines())
+    return {each.path for each in offers if is_below_ignored(rules, each.path)}
+
+
+def _warning(notes: Sequence[str]) -> dict[str, str]:
+    """The header that clients show to their user. They show each topic once, so the topic is a digest."""
+    text = escape_for_terminal("; ".join(notes))[:WARNING_CHARS_MAX]
+    return {"X-HF-Warning": f"{hashlib.sha256(text.encode()).hexdigest()[:16]}; {text}"} if text else {}
 
 
 async def _unknown(_: web.Request) -> web.Response:

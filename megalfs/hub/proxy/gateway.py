@@ -16,18 +16,19 @@ from aiohttp import web
 from megalfs.engine.net import reach
 from megalfs.engine.net.web.webseed import OriginLimitError
 from megalfs.engine.node.http.callers import hides_its_page, may_steer
-from megalfs.engine.node.http.requests import is_stranger, route_of
+from megalfs.engine.node.http.requests import ConditionalRoute, is_stranger, route_of
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
 from megalfs.hub.answers import HubAnswers, KnownHub
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.client import HubStatusError
+from megalfs.hub.core.owners import is_reserved
 from megalfs.hub.others import ALONE, Others, found_models
 from megalfs.hub.private.models import Models
 from megalfs.hub.private.owners import OWNERS, tell_owners
 from megalfs.hub.private.reading import Reads
 from megalfs.hub.private.routes import PrivateRoutes
-from megalfs.hub.private.uploads import Uploads, batch_paths
+from megalfs.hub.private.uploads import BATCH_PATH, Uploads
 from megalfs.hub.proxy import ollama
 from megalfs.hub.proxy.access import HubAccess
 from megalfs.hub.proxy.api import ApiRoutes
@@ -88,15 +89,19 @@ class HubGateway:
         self._file = FileRoute(clients, revisions, access, loaded, xet, files, small, sender)
         models = Models(node, listed)
         reads = Reads(models, files, self._file)
-        self._uploads = Uploads(node.store, node.settings, node.now, models, reads.forget)
-        self._private = PrivateRoutes(node.settings, node.store, reads, self._uploads)
-        node.calls.serve(OWNERS, partial(tell_owners, node.settings))
+        self._uploads = Uploads(
+            node.store, node.settings, lambda: node.hub_owners, node.now, models, reads.forget
+        )
+        self._private = PrivateRoutes(
+            node.settings, node.store, lambda: node.hub_owners, reads, self._uploads
+        )
+        node.calls.serve(OWNERS, partial(tell_owners, node))
         reach.guide(clients.url)
         node.guard.logins.append(self._is_client)
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
         """The Hub's routes that its clients use."""
-        if not (self._clients.url or self._node.settings.hub_owners):
+        if not (self._clients.url or self._node.hub_owners or self._node.orders):
             return []
         reconstruction = self._for_clients(self._xet.reconstruction)
         return [
@@ -119,8 +124,13 @@ class HubGateway:
                 web.route(method, "/api/{path:.+}", self._for_clients(self._api.post))
                 for method in ("POST", "PUT", "PATCH", "DELETE")
             ),
-            # The LFS server for git has this path for all other owners. A fixed first part takes precedence.
-            *(web.post(path, self._for_clients(self._api.post)) for path in batch_paths(self._node.settings)),
+            # The LFS server for git has this path for all other owners.
+            ConditionalRoute(
+                "POST",
+                BATCH_PATH,
+                self._for_clients(self._api.post),
+                lambda path: is_reserved(self._node.hub_owners, path.removeprefix("/")),
+            ),
             # The longest name is tried first, since a repository or its owner may be named `resolve`.
             web.get(
                 "/{repo:(?:(?:models|datasets|spaces|kernels)/)?[^/]+(?:/[^/]+)?}/resolve/{revision}/{path:(?s:.+)}",
@@ -149,7 +159,7 @@ class HubGateway:
         await self._files.close()
 
     def _is_client(self, request: web.Request) -> bool:
-        if route_of(request) in batch_paths(self._node.settings):
+        if route_of(request) == BATCH_PATH:
             return may_steer(request)
         return self._clients.is_client(request) or (is_hub_route(request) and self._private.admits(request))
 
@@ -173,6 +183,8 @@ class HubGateway:
                 )
             if hides_its_page(request):
                 return refusal(403, "a browser gets models only at localhost or over https")
+            if self._node.orders is not None:  # an owner may have been reserved while this node was off
+                await self._node.orders.confirm()
             if self._private.takes(request):
                 return await self._private.answer(request)
             return await of_the_hub(request)

@@ -67,7 +67,10 @@ class HfLookup:
 
     def files(self, target: HfTarget) -> HfListing:
         """As `HfAccess.files`. `access` then has the user's token."""
-        node, access = self._node, self.access
+        if (node := self._node) and node.orders and not self.access.is_offline:
+            node.calls.from_thread(node.orders.confirm())
+            self.access = replace(self.access, owners=node.hub_owners)
+        access = self.access
         is_ours = is_reserved(access.owners, target.repo.name) and not access.is_offline
         if (
             node and is_ours and not (access.is_at_node and node.cluster.is_alone)

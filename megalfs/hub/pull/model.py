@@ -142,7 +142,7 @@ class HfPull:
         sizes = {file.path: file.size for file in source.listing.all_files}
         verdict = judge_files(sizes, places.get, source.selects)
         verdict.check(source.repo.path)
-        return verdict.left_overs
+        return tuple(verdict.warnings(source.repo.path))
 
     def _selection(self) -> str:
         """What the user has asked for. A later pull removes only the files of an equal selection."""

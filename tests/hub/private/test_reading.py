@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 from private_hub import TOKEN, private_hub
-from processes import ask, wait_until
+from processes import ask, free_port, wait_until
 
 from megalfs.engine.protocol.ticket import ClusterTicket
 from megalfs.hub.core.owners import is_reserved_folder, names_reserved
@@ -162,3 +162,25 @@ def test_the_ticket_carries_the_owners_and_status_names_who_lacks_one(hub, new_n
     hub.bob.environ["MEGALFS_HUB_OWNERS"] = "acme,beta"
     [status] = hub.bob.ok("cluster", "status", "--json").records
     assert list(status["members_without_hub_owner"]) == ["beta"]
+
+
+def test_an_owner_that_the_operator_reserves_counts_on_a_running_member(new_node):
+    ann, bob = new_node("ann"), new_node("bob")
+    for each in (ann, bob):
+        each.environ["MEGALFS_HUB_UPSTREAM"] = ""
+    init = "cluster", "init", "--address", (address := f"127.0.0.1:{free_port()}")
+    (bob.directory / "ticket").write_text(ann.ok(*init).out)
+    ann.serve("node", "start", listen=address)
+    bob.ok("cluster", "join", "ticket")
+    at_bob = bob.serve("node", "start").address
+
+    def is_reserved():
+        batch = ask(at_bob, "/late/m.git/info/lfs/objects/batch", method="POST", body=b'{"objects": []}')
+        return batch.status == 200 and b"has no model" in ask(at_bob, "/api/models/late/m").body
+
+    assert not is_reserved()
+    assert "operator's key" in bob.run(*init, "--hub-owner", "late").err
+    ann.ok(*init, "--hub-owner", "Late")
+    wait_until(is_reserved, "the order has arrived")
+    ann.ok(*init, "--no-hub-owner", "late")
+    wait_until(lambda: not is_reserved(), "the owner is released")

@@ -132,3 +132,35 @@ def test_an_idle_session_is_removed(tmp_path):
         return [each async for each in counts()]
 
     assert asyncio.run(run()) == [1, 0]
+
+
+def test_an_upload_obeys_its_own_gitignore_or_that_of_the_repository(hub):
+    def ignored(**more):
+        offers = [{"path": each, "size": 1} for each in ("keys.json", "rows/a/b", "rows.txt", "x/keys.json")]
+        reply = hub.post("/api/models/acme/i/preupload/main", {"files": offers, **more})
+        return {each["path"] for each in json.loads(reply.body)["files"] if each["shouldIgnore"]}
+
+    assert ignored() == set()
+    assert commit(hub, "acme/i", {".gitignore": b"keys.json\r\n!x/*\r\nrows/\r\n"}).status == 200
+    assert ignored() == {"keys.json", "rows/a/b"}
+    assert ignored(gitIgnore="*.txt") == {"rows.txt"}
+
+
+def test_a_file_that_is_never_published_does_not_fail_its_commit(hub):
+    reply = commit(hub, "acme/e", {"a": b"1", "b/.gitignore": b".key", "b/.key": b"made up"})
+    assert "left out 1 file: b/.key" in reply.headers["x-hf-warning"]
+    assert set(files_of(hub, "acme/e")) == {"a", "b/.gitignore"}
+
+
+def test_the_layout_of_a_commit_replaces_the_other(hub):
+    def sharded(*shards):
+        index = json.dumps({"weight_map": dict(enumerate(shards))}).encode()
+        return {"w.bin.index.json": index} | dict.fromkeys(shards, b"shard")
+
+    single = {"w.bin": b"whole"}
+    assert commit(hub, "acme/l", single | {"card": b""}).status == 200
+    for files in (sharded(A, B), sharded("w-00001-of-00001.bin"), single):
+        assert "the new weights replace w" in commit(hub, "acme/l", files).headers["x-hf-warning"]
+        assert files_of(hub, "acme/l") == files | {"card": b""}
+    assert "loaders disagree" in commit(hub, "acme/l", single | sharded(A, B)).headers["x-error-message"]
+    assert "is empty" in commit(hub, "acme/l", {"m.gguf": b""}).headers["x-error-message"]

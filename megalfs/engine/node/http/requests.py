@@ -221,3 +221,21 @@ async def send_blocks(
                 await response.write(block)
     await response.write_eof()
     return response
+
+
+class ConditionalRoute(web.AbstractRouteDef, web.DynamicResource):
+    """A route for only those paths that `takes` accepts at the time. It precedes all others that match them."""
+
+    def __init__(self, method: str, path: str, handler: Handler, takes: Callable[[str], bool]) -> None:
+        super().__init__(path)
+        self._takes = takes
+        self.add_route(method, handler)
+
+    def register(self, router: web.UrlDispatcher) -> list[web.AbstractRoute]:
+        """Adds it to an application."""
+        router.register_resource(self)
+        return list(self)
+
+    async def resolve(self, request: web.Request) -> tuple[web.UrlMappingMatchInfo | None, set[str]]:
+        """The match of a request, and the allowed methods."""
+        return await super().resolve(request) if self._takes(request.path) else (None, set())

@@ -28,7 +28,7 @@ from megalfs.engine.node.http.bodies import read_body
 from megalfs.engine.node.http.callers import host_for, is_from_here
 from megalfs.engine.node.http.control_routes import control_routes
 from megalfs.engine.node.http.local_routes import users_by_path
-from megalfs.engine.node.http.requests import Handler, checked, route_of, send_blocks, told
+from megalfs.engine.node.http.requests import ConditionalRoute, Handler, checked, route_of, send_blocks, told
 from megalfs.engine.node.http.sending import holding_of, range_of, send_range
 from megalfs.engine.node.http.signs_of_life import end_signs_of_life
 from megalfs.engine.node.http.unnamed import send_unnamed
@@ -169,7 +169,7 @@ def make_app(node: PeerNode) -> web.Application:
     ]
     app = web.Application(middlewares=[checked(node.guard, users_by_path(table)), for_readers(node)])
     app.on_response_prepare.append(end_signs_of_life)
-    app.add_routes(table)
+    app.add_routes(sorted(table, key=lambda route: not isinstance(route, ConditionalRoute)))
     return app
 
 
