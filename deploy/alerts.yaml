@@ -20,6 +20,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "keep_hook fails on {{ $labels.instance }}"}
+      - alert: MegalfsServerFailed
+        expr: megalfs_servers{state="failed"} > 0
+        labels: {severity: warning}
+        annotations: {summary: "the server of {{ $labels.name }} on {{ $labels.instance }} has failed with {{ $labels.version }}"}
       - alert: MegalfsDown
         expr: up{job="megalfs"} == 0
         for: 5m

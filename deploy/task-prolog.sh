@@ -28,6 +28,8 @@ if [ $code = 5 ] || [ $code = 9 ]; then
     said=$(pinned --wait "$MEGALFS_JOB_WAIT")
     code=$?
 fi
-[ $code = 0 ] || { say "$(printf '%s\n' "$said" | grep -v '^/')"; exit 1; }
+notes=$(printf '%s\n' "$said" | grep -v '^/')
+[ -z "$notes" ] || say "$notes"  # a job that starts gets the warnings too
+[ $code = 0 ] || exit 1
 paths=$(printf '%s\n' "$said" | grep '^/' | paste -s -d :)
 printf 'export MEGALFS_MODEL=%s\nexport MEGALFS_MODELS=%s\n' "${paths%%:*}" "$paths"

@@ -121,6 +121,7 @@ _EXAMPLES = {
     "run": [
         "run llama -- vllm serve {} # {} is the model's path",
         "run llama --restart -- vllm serve {} # again for each new version",
+        "run llama --restart --ready localhost:8000/health -- vllm serve {}",
     ],
     "seed": [
         "seed model.safetensors # prints the line that pulls it",

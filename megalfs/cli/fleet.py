@@ -135,12 +135,27 @@ def show_fleet(context: Context, names: set[str], versions: dict[str, str] | Non
         raise PartialError("no machine keeps anything", hint=hint)
     if ignored := _ignored(document, names):
         raise PartialError(f"the cluster ignores a newer version of {', '.join(ignored[:8])}")
+    if failed := _with_failed_servers(document, names):
+        raise PartialError(f"a server has failed on {list_text(failed, 8)}")
     if lacking:
         machines = [each for each in lacking if each not in unkept]
         texts = [f"not everything is on {list_text(machines, 8)}"] if machines else []
         texts += [f"no machine reports that it keeps {list_text(unkept, 8)}"] if unkept else []
         raise PartialError("; ".join(texts))
     return 0
+
+
+def _with_failed_servers(document: dict[str, Any], names: set[str]) -> list[str]:
+    return [
+        node["name"]
+        for node in document["nodes"]
+        if any(
+            server["state"] == "failed"
+            for kept in node["kept"]
+            if _is_wanted(names, kept["name"])
+            for server in kept.get("servers", ())
+        )
+    ]
 
 
 def _show_lists(ui: Ui, document: dict[str, Any], checkpoints: list[dict[str, Any]], names: set[str]) -> None:
@@ -322,15 +337,26 @@ def _machine_rows(node: dict[str, Any], names: set[str], *, one_each: bool) -> l
     away = "stopped" if node.get("stopped") else "silent" if node["seen"] >= SILENT_S else ""
     slow = f"waits for its {node['waits_for']}" if node.get("waits_for") else ""
     if one_each:
-        cells = [(each["name"], version, away or _state_text(each, slow)) for each, version in shown]
+        cells = [
+            (each["name"], version, away or _state_text(each, slow) + _servers_text(each))
+            for each, version in shown
+        ]
         cells += [(text, "", away) for text in more]
         return [(node, "", (node["name"], *each)) for each in cells]
     words = [
-        f"{each['name']} {version}" + ("" if each["state"] == "ready" else f" ({each['state']})")
+        f"{each['name']} {version}"
+        + ("" if each["state"] == "ready" else f" ({each['state']})")
+        + _servers_text(each)
         for each, version in shown
     ]
     line = "  ".join(filter(None, [node["name"], ", ".join([*words, *more]), away or slow]))
     return [(node, escape_for_terminal(line), ())]
+
+
+def _servers_text(kept: dict[str, Any]) -> str:
+    """` [server 7b2311e531ee failed, server 133960a909eb ready]`, or nothing."""
+    servers = [f"server {each['version'] or '-'} {each['state']}" for each in kept.get("servers", ())]
+    return f" [{', '.join(servers)}]" if servers else ""
 
 
 def _state_text(kept: dict[str, Any], slow: str) -> str:

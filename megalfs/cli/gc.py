@@ -2,7 +2,6 @@
 
 import shlex
 import time
-from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, cast
 
@@ -18,13 +17,12 @@ from megalfs.engine.writing.gc import GcReport, collect, half_done
 from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.git.lfs.objects import Objects
 from megalfs.hub.cache.found import left_in
-from megalfs.keep.configured import configured_names
-from megalfs.keep.core.keep import GRACE_S, Version, by_location, typed_name
+from megalfs.keep.core.keep import Version, VersionFate, typed_name
+from megalfs.keep.ledger import plan_of
 from megalfs.keep.versions import KeepRecords, is_open
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
-    from megalfs.config import Settings
     from megalfs.engine.store.root import Root
 
 
@@ -87,9 +85,9 @@ def _free_replaced(context: Context) -> int:
 def _show_holds(context: Context, root: Root, report: GcReport) -> None:
     notes, held = KeepRecords.read(root), dict[Hold, list[Version]]()
     has_node = root.processes.read_node() is not None
-    for versions in by_location(notes.versions).values():
-        for version, hold in _holds(versions, notes, context.settings(), has_node=has_node):
-            held.setdefault(hold, []).append(version)
+    plan = plan_of(notes, context.settings(), time.time())  # noqa: TID251 - compared with the node's notes
+    for version, fate in plan.fates.items():
+        held.setdefault(_hold(version, fate, notes, has_node=has_node), []).append(version)
     for hold, versions in held.items():
         names = list_text(
             list(dict.fromkeys(escape_for_terminal(typed_name(each.name)) for each in versions))
@@ -110,38 +108,16 @@ def _show_holds(context: Context, root: Root, report: GcReport) -> None:
             context.ui.note(f"kept the newest snapshot of {name}; megalfs unpublish {name} lets gc free it")
 
 
-def _holds(
-    versions: Sequence[Version], notes: KeepRecords, settings: Settings, *, has_node: bool
-) -> Iterator[tuple[Version, Hold]]:
-    """The first reason for each version of one name."""
-    subscriptions = [each for each in notes.subscriptions if each.location == versions[0].location]
-    name, earlier_left = versions[0].name, settings.keep_versions
-    following = None
-    if name in configured_names(settings.keep):
-        following = Hold("the setting keep lists it", "take it out there, and type: megalfs node reload")
-    elif name in notes.ordered:
-        following = Hold("an operator's order keeps it", "megalfs drop NAME --on PATTERN frees it")
-    elif any(not each.who or each.follows for each in subscriptions):
-        following = Hold("it is subscribed to", "megalfs drop NAME frees it")
-    for version in sorted(versions, key=lambda each: each.seq, reverse=True):
-        until = (version.left_at or 0.0) + (GRACE_S if settings.keep_grace is None else settings.keep_grace)
-        is_graced = time.time() < until and (version.left_at or 0.0) > notes.freed_at  # noqa: TID251
-        if following and version.left_at is None:
-            yield version, following
-        elif who := next((each.who for each in subscriptions if each.who and each.oid == version.oid), ""):
-            yield version, Hold(f"{who} has pinned it", f"megalfs drop --as {who} frees it")
-        elif following and (earlier_left := earlier_left - 1) >= 0:
-            yield version, Hold("keep_versions asks for it", "lower that setting to free it")
-        elif not has_node:
-            yield version, Hold("only the node removes versions", "start it: megalfs node start")
-        elif is_graced and (following or subscriptions):
-            yield (
-                version,
-                Hold(f"a program may load it until {date_text(until)}", "megalfs gc --replaced frees it"),
-            )
-        elif hangs(version.path):
-            yield version, Hold("its disk does not answer", "it goes when the disk is back")
-        elif is_open(version, [each for each in notes.versions if each.path != version.path]):
-            yield version, Hold("a program has it open", "it goes when that program ends")
-        else:
-            yield version, Hold("nothing holds it", "the node removes it in a moment")
+def _hold(version: Version, fate: VersionFate, notes: KeepRecords, *, has_node: bool) -> Hold:
+    """The keeper's reason, or else what delays the removal."""
+    if fate.action != "drop":
+        return Hold(
+            fate.why if fate.until is None else f"{fate.why} until {date_text(fate.until)}", fate.remedy
+        )
+    if not has_node:
+        return Hold("only the node removes versions", "start it: megalfs node start")
+    if hangs(version.path):
+        return Hold("its disk does not answer", "it goes when the disk is back")
+    if is_open(version, [each for each in notes.versions if each.path != version.path]):
+        return Hold("a program has it open", "it goes when that program ends")
+    return Hold(fate.why, "the node removes it in a moment")

@@ -66,7 +66,9 @@ def add_commands(commands: Commands) -> None:
         "--dir", type=Path, metavar="DIR", help="keep it there, such as /dev/shm/models (keep_dir)"
     )
     keep.add_argument(
-        "--now", action="store_true", help="move the name's path even if a program may be loading from it"
+        "--now",
+        action="store_true",
+        help="move the name's path to its present version even if a program may be loading from it",
     )
     add_on(keep, "as an operator, order it (without NAME: list the orders) for the machines")
     drop = add_command(
@@ -124,7 +126,7 @@ def _keep(context: Context) -> int:
     if not found:
         raise NotFoundError(f"no name is kept for {args.who}")
     for kept in found:
-        if kept.get("stands_for"):
+        if kept.get("stands_for") and kept["state"] != "failed":
             context.ui.warn(
                 f"{kept['name']} is not published, and stands for {kept['stands_for']} until it is"
             )
@@ -141,11 +143,13 @@ def _keep_on(context: Context) -> int:
     from megalfs.cli.orders import list_orders, order_keep
 
     args = context.args
-    if args.who or args.now or args.until is not None or args.dir is not None:
+    if args.who or args.until is not None or args.dir is not None:
         raise UsageError(
-            "--on takes neither --as, --job, --now, --until nor --dir",
+            "--on takes neither --as, --job, --until nor --dir",
             hint="each machine uses its own keep_dir",
         )
+    if args.now and not args.names:
+        raise UsageError("--now needs a NAME")
     if not args.names:
         return list_orders(context)
     order_keep(context, list(dict.fromkeys(args.names)))

@@ -11,6 +11,7 @@ from megalfs.cli.cluster_calls import as_member
 from megalfs.cli.ui import count_text, date_text, list_text
 from megalfs.engine.cluster.errands import SignerErrands
 from megalfs.engine.names.core.ruling import handed_over
+from megalfs.engine.names.lookup import Names, WithdrawnError, resolve_revision
 from megalfs.engine.names.member_signer import MemberSigner
 from megalfs.engine.names.members import Members
 from megalfs.engine.node.local_node import node_endpoints
@@ -90,15 +91,19 @@ def _facts(order: Order) -> dict[str, object]:
 
 def _line(order: Order) -> str:
     words = [order.verb, *([typed_name(order.name)] if order.name else []), "--on", order.pattern]
+    if order.now:
+        words.append("--now")
     return escape_for_terminal(shlex.join(words))
 
 
 def order_keep(context: Context, names: Sequence[str]) -> int:
     """Orders machines to keep names. It also fixes each name's owner, so that no later signer is elected."""
-    orders = [Order(KEEP, name, pattern) for name in names for pattern in context.args.on]
 
     async def work(node: PeerNode) -> None:
-        book, owners = (await _orders_of(node)).book, []
+        book, owners, orders = (await _orders_of(node)).book, [], []
+        for name in names:
+            now, seq = await _newest_version(node, name) if context.args.now else ("", 0)
+            orders += [Order(KEEP, name, pattern, now=now, now_seq=seq) for pattern in context.args.on]
         for name in dict.fromkeys(map(without_channel, filter(has_publisher, names))):
             if node.settings.follows_members and not book.owner_of(name):
                 owners += await _present_owner(context, node, name)
@@ -108,6 +113,21 @@ def order_keep(context: Context, names: Sequence[str]) -> int:
     require_operator(context.settings(), "--on")
     as_member(context, work)
     return 0
+
+
+async def _newest_version(node: PeerNode, name: str) -> tuple[str, int]:
+    """`Order.now` and `now_seq`. For a name without a publisher, the machines' reports tell the version."""
+    if not has_publisher(name):
+        kept = [each for machine in await _machines(node, ["*"]) or () for each in machine["kept"]]
+        if not (known := [each for each in kept if each["name"] == name and each["version"]]):
+            raise NotFoundError(f"no machine has a version of {typed_name(name)} yet", hint="leave out --now")
+        return max(known, key=lambda each: each["seq"])["version"], 0
+    names = Names(node.naming, node.settings.sources)
+    try:
+        signed = await resolve_revision(name, node.store, names)
+    except WithdrawnError:  # the machines of a withdrawn channel go back to its main name
+        signed = await resolve_revision(without_channel(name), node.store, names)
+    return str(signed.record.oid), signed.record.seq
 
 
 async def _present_owner(context: Context, node: PeerNode, name: str) -> list[Order]:

@@ -1,36 +1,31 @@
 """`megalfs run`: starts a program with the own path of a name's newest version, which never changes.
 
-A lease at the node pins the version. The program also inherits a lock on it, so the version outlasts a killed `run`
-and a node that was down for longer than the lease.
+`run` becomes its program, as `env` does. The node keeps the lease and the version while the program has its lock.
+With `--restart`, and as process 1, `run` stays the parent: see `supervisor.py`.
 """
 
-import math
 import os
-import select
 import signal
+import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Set
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs import on_disk
-from megalfs.cli.arguments import add_command, seconds
+from megalfs.cli.arguments import add_command, http_url, seconds
 from megalfs.cli.cluster_calls import check_names
 from megalfs.cli.keep import LINE_INTERVAL_S, add_job, name_to_keep, progress_line, state_line
 from megalfs.cli.ui import fit
-from megalfs.errors import MegalfsError, TemporaryError, UsageError, error_class
+from megalfs.errors import TemporaryError, UsageError, error_class
 
 if TYPE_CHECKING:
-    from concurrent.futures import Future
-
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
+    from megalfs.keep.core.lease import FollowAnswer
     from megalfs.training.following import Lease
 
 ASK_S = 1.0
-STOP_S = 30.0  # between SIGTERM and SIGKILL at a restart, as in Kubernetes
-SI_KERNEL = 0x80  # a terminal has sent the signal, and the program has got it too
 ENDING = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM}
 PASSED = {*ENDING, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGWINCH}
 
@@ -41,22 +36,51 @@ def add_commands(commands: Commands) -> None:
     text = "as for keep; then -- PROGRAM, which gets the version's path for {} and in $MEGALFS_MODEL"
     parser.add_argument("name", type=name_to_keep, metavar="NAME", help=text)
     parser.add_argument("--restart", action="store_true", help="start it again for each new version")
+    text = (
+        "with --restart: go back to the earlier version if the program fails before this URL answers with 2xx"
+    )
+    parser.add_argument("--ready", type=_ready_url, metavar="URL", help=text)
+    text = "a version that is not ready after this time has failed (30m)"
+    parser.add_argument("--ready-within", type=seconds, metavar="TIME", help=text)
     add_job(parser)
     text = "wait this long for the first version, also for a name that is not published yet"
     parser.add_argument("--wait", type=seconds, metavar="TIME", help=text)
     parser.add_argument("--dir", type=Path, metavar="DIR", help="keep it there (keep_dir)")
 
 
-def _run(context: Context) -> int:
-    from megalfs.keep.core.lease import FollowRequest
-    from megalfs.training.following import Lease
+def _ready_url(text: str) -> str:
+    """As `http_url`, but the server gets the path and the query as they were typed."""
+    from urllib.parse import urlsplit
 
+    parts = urlsplit(text if "://" in text else f"http://{text}")
+    http_url(f"{parts.scheme}://{parts.netloc}")
+    if not (text.isascii() and text.isprintable()) or " " in text:
+        raise ValueError(text)
+    return parts.geturl()
+
+
+def _check_flags(context: Context) -> None:
     args = context.args
     if not args.program:
         raise UsageError("a program is required", hint="megalfs run llama -- vllm serve {}")
     if args.job and args.restart:
         raise UsageError("--job excludes --restart, since a job stays on one version")
+    if args.ready and not args.restart:
+        raise UsageError("--ready needs --restart")
+    if args.ready_within is not None and not (args.ready and args.ready_within):
+        raise UsageError("--ready-within needs --ready, and a time above 0")
     check_names([args.name])
+
+
+def _run(context: Context) -> int:
+    from megalfs.cli.program import ProgramLine
+    from megalfs.keep.core.lease import FollowRequest
+    from megalfs.keep.core.serving import ServerState
+    from megalfs.keep.locks import held
+    from megalfs.training.following import Lease
+
+    _check_flags(context)
+    args = context.args
     request = FollowRequest(
         name=args.name,
         who=f"run-{os.getpid()}-{os.urandom(4).hex()}",
@@ -64,10 +88,28 @@ def _run(context: Context) -> int:
         job=args.job or "",
         follows=not args.job,
         stays=True,
+        serving=ServerState() if args.restart else None,
     )
-    signal.pthread_sigmask(signal.SIG_BLOCK, {*PASSED, signal.SIGCHLD})  # before any thread starts
+    is_parent = args.restart or os.getpid() == 1  # process 1 must collect orphans, and ignores most signals
+    # Linux queues a blocked signal even if it is ignored. All are blocked before any thread starts.
+    passed = {each for each in PASSED if signal.getsignal(each) is not signal.SIG_IGN}
+    of_parent = {signal.SIGCHLD, signal.SIGTSTP, signal.SIGTTOU} if is_parent else set()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, passed | of_parent)
+    command = ProgramLine(args.program, context.environ, mask)
     with closing(Lease(request, args.root)) as lease:
-        code = _supervise(context, lease)
+        first = _await_first(context, lease, passed)
+        if isinstance(first, int):
+            code = -first
+        elif is_parent:
+            from megalfs.cli.supervisor import Supervisor
+
+            code = Supervisor(context, lease, command, {*passed, signal.SIGTSTP}).run(first)
+        else:
+            with held(Path(first.path), lease.who) as has_locks:
+                lease.hand_over(is_locked=has_locks)
+                sys.stdout.flush()
+                sys.stderr.flush()
+                command.become(Path(first.path))
     if -code in ENDING:  # systemd and shells tell that from an exit code
         signal.signal(-code, signal.SIG_DFL)
         signal.raise_signal(-code)
@@ -75,50 +117,29 @@ def _run(context: Context) -> int:
     return 128 - code if code < 0 else code
 
 
-def _supervise(context: Context, lease: Lease) -> int:
-    """Runs the program until it ends by itself or by a passed signal. A negative result is a signal."""
+def _await_first(context: Context, lease: Lease, passed: Set[signal.Signals]) -> FollowAnswer | int:
+    """Returns the first version, or the signal that has ended the wait. Other signals were meant for the program."""
     from megalfs.engine.net.threads import start_daemon
 
-    pid, is_ending = 0, False
-    coming: Future[Path | None] | None = start_daemon(lambda: _first_version(context, lease))
+    coming = start_daemon(lambda: _first_version(context, lease))
+    mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTSTP})  # no program takes ctrl-z yet
     while True:
-        got = signal.sigtimedwait({*PASSED, signal.SIGCHLD}, 0.05 if coming else 60)
-        if got is not None and got.si_signo in PASSED:
-            is_ending |= got.si_signo in ENDING - {signal.SIGHUP}
-            if not pid and got.si_signo in ENDING:
-                return -got.si_signo
-            if pid and got.si_code != SI_KERNEL:
-                os.kill(pid, got.si_signo)
-        if pid and (ended := os.waitpid(pid, os.WNOHANG))[0]:
-            return os.waitstatus_to_exitcode(ended[1])
-        if coming is None or not coming.done():
-            continue
-        try:
-            path = coming.result()
-        except MegalfsError as error:
-            if not pid:
-                raise
-            context.ui.warn(f"the program stays on its version: {error.line}")
-            path = None
-        if path is not None and not is_ending:
-            if pid:
-                context.ui.note(f"restarting for the version {path.name}")
-                _stop(pid)
-                pid = 0
-            if ENDING.isdisjoint(signal.sigpending()):
-                pid = _start(context.args.program, path, context.environ)
-        coming = start_daemon(lambda: lease.next(math.inf)) if path and context.args.restart else None
-        if not context.args.restart:
-            lease.stay()
+        is_done = coming.done()
+        got = signal.sigtimedwait(passed, 0 if is_done else 0.02)
+        if got is not None and got.si_signo in ENDING:
+            return got.si_signo
+        if is_done and got is None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            return coming.result()
 
 
-def _first_version(context: Context, lease: Lease) -> Path:
+def _first_version(context: Context, lease: Lease) -> FollowAnswer:
     """Waits for a version, and shows the progress. Raises the node's error if none is here or will come."""
     from msgspec import to_builtins
 
     ui, wait_s, began = context.ui, context.args.wait, time.monotonic()
     logged_at = began
-    while (path := lease.next(ASK_S, is_quiet=True)) is None:
+    while (answer := lease.move(ASK_S, is_quiet=True)) is None:
         state, now = lease.state, time.monotonic()
         is_over = wait_s is not None and now >= began + wait_s
         if state.state == "failed" and (is_over or wait_s is None):
@@ -131,56 +152,11 @@ def _first_version(context: Context, lease: Lease) -> Path:
             logged_at = now
             ui.note(state_line(to_builtins(state)))
     ui.show_below("")
-    if lease.state.why:
-        ui.warn(f"{lease.state.name}: {lease.state.why}; starting the version {path.name}, which is here")
-    return path
-
-
-def _start(program: Sequence[str], path: Path, environ: Mapping[str, str]) -> int:
-    """Starts the program, without the limit of one thread that megalfs sets for itself."""
-    from megalfs.engine.disk.os_errors import map_os_errors
-    from megalfs.keep.versions import held
-
-    if b"OPENBLAS_NUM_THREADS=" not in Path("/proc/self/environ").read_bytes():
-        environ = {name: value for name, value in environ.items() if name != "OPENBLAS_NUM_THREADS"}
-    argv = [each.replace("{}", str(path)) for each in program]
-    with held(path), map_os_errors(f"cannot start {argv[0]!r}"):
-        return os.posix_spawnp(
-            argv[0],
-            argv,
-            {**environ, "MEGALFS_MODEL": str(path)},
-            setsigmask=(),
-            setsigdef=(signal.SIGPIPE, signal.SIGXFSZ),  # Python ignores them
+    state, version = lease.state, Path(answer.path).name
+    if failed := [each for each in state.servers if each.state == "failed" and context.args.restart]:
+        ui.warn(
+            f"the version {failed[0].version} has failed here: {failed[0].why}; starting the version {version}"
         )
-
-
-def _stop(pid: int) -> None:
-    """Ends the program and its descendants, which may hold its port or its GPU."""
-    from megalfs.engine.disk.libc import pidfd_open, pidfd_send_signal
-
-    with ExitStack() as stack:
-        running = select.poll()
-        fds = set[int]()
-        for each in _family(pid):
-            with suppress(ProcessLookupError):
-                fds.add(fd := pidfd_open(each))
-                stack.callback(os.close, fd)
-                running.register(fd, select.POLLIN)
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            for fd in fds:
-                with suppress(OSError):
-                    pidfd_send_signal(fd, number)
-            until = time.monotonic() + STOP_S
-            while fds and (left_s := until - time.monotonic()) > 0:
-                for fd, _ in running.poll(1000 * left_s):
-                    running.unregister(fd)
-                    fds.remove(fd)
-    os.waitpid(pid, 0)
-
-
-def _family(pid: int) -> Iterator[int]:
-    yield pid
-    with suppress(OSError):
-        for children in on_disk.glob(Path(f"/proc/{pid}/task"), "*/children"):
-            for child in children.read_text().split():
-                yield from _family(int(child))
+    elif state.why:
+        ui.warn(f"{state.name}: {state.why}; starting the version {version}, which is here")
+    return answer

@@ -15,9 +15,10 @@ _received: list[int] = []
 
 
 def catch_signals() -> None:
-    """Turns both signals into KeyboardInterrupt. A SIGINT that the parent ignores stays ignored."""
+    """Turns both signals into KeyboardInterrupt. A signal that the parent ignores stays ignored."""
     _received.clear()
-    signal.signal(signal.SIGTERM, _interrupt)
+    if signal.getsignal(signal.SIGTERM) is not signal.SIG_IGN:
+        signal.signal(signal.SIGTERM, _interrupt)
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, _interrupt)
 

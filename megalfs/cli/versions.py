@@ -3,6 +3,7 @@
 `versions` asks up to 50 machines from each tracker.
 """
 
+import re
 import shlex
 import time
 from collections.abc import Callable
@@ -248,8 +249,9 @@ def _await_channel(context: Context, rollout: Rollout) -> None:
         NotFoundError: no machine follows the channel.
     """
     from megalfs.cli.fleet import watch_fleet
+    from megalfs.engine.protocol.pathrules import escape_for_terminal
 
-    began = time.monotonic()
+    began, said = time.monotonic(), set[str]()
     for document in watch_fleet(context):
         rollout.observe(document, now=time.monotonic())
         is_early = not rollout.done and time.monotonic() < began + FIRST_REPORT_S
@@ -257,11 +259,16 @@ def _await_channel(context: Context, rollout: Rollout) -> None:
             break
         if context.ui.has_bars:
             context.ui.show_below("; ".join(rollout.waiting)[: context.ui.columns - 1])
+            continue
+        for reason in rollout.waiting:
+            if (kind := re.sub(r"\d+ (s|min)\b", "", reason)) not in said:
+                said.add(kind)
+                context.ui.note(f"waiting for {escape_for_terminal(reason)}")
     context.ui.show_below("")
     channel = rollout.channel
     if obstacles := rollout.failed or rollout.waiting:
         raise PartialError(
-            f"the roll-out stopped at {'; '.join(obstacles)}",
+            f"the roll-out stopped at {escape_for_terminal('; '.join(obstacles))}",
             hint=f"repeat this command after a repair, or go back: megalfs unpublish {channel}",
         )
     if not rollout.done:

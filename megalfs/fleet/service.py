@@ -258,7 +258,7 @@ class FleetService:
     def _states(self, keeping: Keeping) -> object:
         """The values whose change is reported to trackers immediately."""
         kept = [
-            (each.name, each.state, each.have, each.version, each.hook, bool(each.why))
+            (each.name, each.state, each.have, each.version, each.hook, bool(each.why), each.servers)
             for each in keeping.kept
         ]
         return kept, keeping.private, keeping.disk is None, set(self._node.troubles)

@@ -148,7 +148,7 @@ def _machine(seen: SeenMachine, now: float) -> dict[str, object]:
                 "name": kept.name, "seq": kept.seq, "have": kept.have, "state": kept.state, "bytes": kept.done,
                 "rate": kept.rate, "why": kept.why, "code": kept.code, "version": kept.version,
                 "have_version": kept.have_version or (kept.version if kept.have == kept.seq else ""),
-                "step": kept.step, "hook": kept.hook, "waited": kept.waited,
+                "step": kept.step, "hook": kept.hook, "waited": kept.waited, "servers": to_builtins(kept.servers),
                 "follows": bool(kept.key or not kept.seq), "key": kept.key,
                 "sources": to_builtins(kept.sources),
                 "done": now + (kept.bytes - kept.done) / kept.rate if kept.rate else None,

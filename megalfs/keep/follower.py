@@ -70,6 +70,10 @@ class Follower(ABC):
         """Whether the records of a key still count for a name."""
         return True
 
+    def was_published(self, name: str) -> bool:
+        """False for a channel or a label of which no record is known, not even a withdrawn one."""
+        return True
+
     def signers(self, name: str) -> tuple[str, ...]:
         """As `Kept.signers`."""
         return ()

@@ -89,6 +89,15 @@ class Following:
         """The names that their publishers have withdrawn."""
         return {name for name, error in self.unknown.items() if isinstance(error, WithdrawnError)}
 
+    def was_published(self, name: str) -> bool:
+        """Whether a program may get a version of a name. Only a standing subscription waits for a new channel."""
+        return self.of(name).was_published(name)
+
+    def for_pins(self) -> dict[str, SignedName]:
+        """The newest records of the names that have a subscriber without a pin, if that one may take them."""
+        names = {each.name for each in self._ledger.notes.subscriptions if each.who and each.oid is None}
+        return {name: self.newest[name] for name in names & self.newest.keys() if self.was_published(name)}
+
     def distrusted(self, versions: Iterable[Version]) -> set[str]:
         """The names that are no longer followed, because the key of an incomplete version was removed."""
         lost = self.unknown.keys() - self.newest.keys()

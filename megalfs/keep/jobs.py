@@ -1,10 +1,12 @@
 """Gives a job one version on all its machines. Each proposes its newest record, and a tracker answers with the first.
 
 A machine asks the trackers in their order, and proposes each answer to the next. So a later tracker knows the job too.
-The machine remembers what it has taken, and stays on that while the job runs here or no tracker answers.
+The machine remembers what it has taken, and stays on that while the job runs here or no tracker answers. A machine that
+has taken nothing asks the other members while the trackers are silent. It chooses alone only without a tracker.
 """
 
 import asyncio
+import logging
 import threading
 import time
 from contextlib import suppress
@@ -16,27 +18,32 @@ from msgspec.structs import replace
 
 from megalfs.engine.disk.files import write_atomic
 from megalfs.engine.disk.os_errors import map_os_errors, optional_file
+from megalfs.engine.names.members import Members
 from megalfs.engine.protocol.names import NAME_RECORD_BYTES_MAX, SignedName, main_name
 from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
 from megalfs.engine.protocol.revisions import chooses_version
 from megalfs.engine.swarm.calls import Asker, OwnNodeError
-from megalfs.errors import MegalfsError
+from megalfs.errors import MegalfsError, NotAuthorisedError, TemporaryError
 from megalfs.keep.core.keep import Subscription, has_publisher, version_of
 from megalfs.syntax.sources import endpoint_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
-    from megalfs.config import Settings
+    from megalfs.engine.names.service import NameService
+    from megalfs.engine.net.peer.session import Session
     from megalfs.engine.net.tasks import Tasks
     from megalfs.engine.store.root import Root
-    from megalfs.engine.swarm.calls import Calls
     from megalfs.keep.following import Following
     from megalfs.keep.ledger import Ledger
+
+log = logging.getLogger(__name__)
 
 REMEMBERED_S = 30 * 86400  # schedulers use their ids again
 JOBS_MAX = 4096
 ANSWER_S = 10.0
+AGAIN_S = 2.0
+PATIENCE_S = 30.0  # for silent trackers; a restart takes less
 
 _turn = threading.RLock()  # of the files of answers
 
@@ -50,7 +57,13 @@ class JobVersion(Struct, frozen=True):
     at: float = 0.0
 
 
+class _Recorded(Struct):
+    versions: Annotated[list[JobVersion], Meta(max_length=2)]
+
+
 JOB = RemoteCall("job", JobVersion, JobVersion, Callers.MEMBERS_OR_LOCAL)
+# What a member has taken or has answered for the job in the question. It records nothing.
+JOB_RECORDED = RemoteCall("job-recorded", JobVersion, _Recorded, Callers.MEMBERS)
 
 
 class JobAnswers:
@@ -82,6 +95,7 @@ class JobAnswers:
 
     def _known(self) -> list[JobVersion]:
         now, known = time.time(), list[JobVersion]()  # noqa: TID251 - outlives this process
+        # The next answer replaces a damaged file.
         with optional_file(self._path), suppress(msgspec.MsgspecError):
             known = msgspec.json.decode(self._path.read_bytes(), type=list[JobVersion])
         return [each for each in known if now < each.at + REMEMBERED_S]
@@ -92,61 +106,84 @@ class Jobs:
 
     def __init__(
         self,
-        root: Root,
-        settings: Callable[[], Settings],
-        calls: Calls,
+        naming: NameService,
+        now: Callable[[], float],
         ledger: Ledger,
         following: Following,
         tasks: Tasks,
     ) -> None:
-        self._settings = settings
-        self._calls = calls
+        self._naming = naming
+        self._now = now
         self._ledger = ledger
         self._following = following
         self._tasks = tasks
         self._asking: set[tuple[str, str]] = set()
-        self._answers = JobAnswers(root)
-        self._taken = JobAnswers(root, "own-jobs.json")
+        self._silent_since: dict[tuple[str, str], float] = {}  # by subscriber and name
+        self._answers = JobAnswers(naming.store.root)
+        self._taken = JobAnswers(naming.store.root, "own-jobs.json")
+        naming.calls.serve(JOB_RECORDED, self._recorded)
 
-    def pin_new(self) -> None:
+    def pin_new(self, newest: Mapping[str, SignedName]) -> None:
         """Starts to ask for each job that has no version yet, once its name has one."""
-        for each in self._ledger.notes.subscriptions:
-            newest = self._following.newest.get(each.name)
-            if each.job and each.oid is None and newest and (each.job, each.name) not in self._asking:
+        waiting = [each for each in self._ledger.notes.subscriptions if each.job and each.oid is None]
+        for ended in self._silent_since.keys() - {(each.who, each.name) for each in waiting}:
+            del self._silent_since[ended]
+        for each in waiting:
+            if each.name in newest and (each.job, each.name) not in self._asking:
                 self._asking.add((each.job, each.name))
-                self._tasks.start(self._pin(each.job, each.name, newest))
+                self._tasks.start(self._pin(each.job, each.name, newest[each.name]))
+
+    def silence(self, pin: Subscription) -> tuple[MegalfsError, bool] | None:
+        """Why a job has no version although its name has one, and whether it has waited long enough for that."""
+        if pin.oid is not None or (since := self._silent_since.get((pin.who, pin.name))) is None:
+            return None
+        error = TemporaryError(f"no tracker and no member tells which version the job {pin.job} has")
+        return error, self._now() >= since + PATIENCE_S
 
     async def _pin(self, job: str, name: str, newest: SignedName) -> None:
+        began = self._now()
         try:
-            signed, is_alone = await self._choose(job, name, newest)
+            if (chosen := await self._choose(job, name, newest)) is not None:
+                self._note(job, name, newest, chosen[0], is_alone=chosen[1])
+                return
+            for each in self._ledger.notes.subscriptions:
+                if (each.job, each.name, each.oid) == (job, name, None):
+                    self._silent_since.setdefault((each.who, name), began)
+            await asyncio.sleep(AGAIN_S)
         finally:
             self._asking.discard((job, name))
+            self._ledger.wake.set()
+
+    def _note(self, job: str, name: str, newest: SignedName, signed: SignedName, *, is_alone: bool) -> None:
         notes, main = self._ledger.notes, signed.record.name
         stands_for = main if has_publisher(name) and main != name and not chooses_version(name) else ""
 
         def pinned(each: Subscription) -> Subscription:
             if (each.job, each.name, each.oid) != (job, name, None):
                 return each
-            key = (
-                signed.key if has_publisher(name) else newest.key
-            )  # each node signs the other names for itself
+            # Each node signs the names without a publisher for itself.
+            key = signed.key if has_publisher(name) else newest.key
             version = version_of(each.location, signed.record, str(key))
             if all(known.path != version.path for known in notes.versions):
-                seq = min(version.seq, newest.record.seq - (signed.record.oid != newest.record.oid))
+                is_newest = signed.record.oid == newest.record.oid
+                seq = min(version.seq, newest.record.seq if is_newest else newest.record.seq - 1)
                 notes.versions = [*notes.versions, replace(version, seq=seq)]
             return replace(each, oid=version.oid, is_alone=is_alone, stands_for=stands_for)
 
         notes.subscriptions = list(map(pinned, notes.subscriptions))
         self._ledger.write_later()
-        self._ledger.wake.set()
 
-    async def _choose(self, job: str, name: str, newest: SignedName) -> tuple[SignedName, bool]:
-        """The job's version, and whether other machines may have another."""
+    async def _choose(self, job: str, name: str, newest: SignedName) -> tuple[SignedName, bool] | None:
+        """The job's version, and whether other machines may have another. None if nobody tells."""
         own = None
-        with suppress(MegalfsError):
+        with suppress(MegalfsError):  # the trackers still know it
             if taken := await asyncio.to_thread(self._taken.find, job, name):
                 own = self._accepted(taken, name, newest)
-        agreed = await self._agree(job, name, own or newest, newest)
+        agreed, has_tracker = await self._agree(job, name, own or newest, newest)
+        if has_tracker and agreed is None and own is None:
+            agreed = await self._ask_members(job, name, newest)
+            if agreed is None:
+                return None
         runs_here = any(
             (each.job, each.name) == (job, name) and each.oid for each in self._ledger.notes.subscriptions
         )
@@ -154,7 +191,9 @@ class Jobs:
         if signed != own:
             with suppress(MegalfsError):  # a full disk
                 await asyncio.to_thread(self._taken.put, JobVersion(job, name, signed.encode()))
-        return signed, agreed is None or agreed.record.oid != signed.record.oid
+        if agreed is None:
+            return signed, not has_tracker
+        return signed, agreed.record.oid != signed.record.oid
 
     def _accepted(self, answer: JobVersion, name: str, newest: SignedName) -> SignedName | None:
         signed = SignedName.parse(answer.record)
@@ -165,18 +204,53 @@ class Jobs:
 
     async def _agree(
         self, job: str, name: str, proposed: SignedName, newest: SignedName
-    ) -> SignedName | None:
-        """None if no tracker has answered with a record that this machine accepts."""
-        agreed = None
-        for tracker in self._settings().trackers:
-            with suppress(MegalfsError, TimeoutError):
+    ) -> tuple[SignedName | None, bool]:
+        """The trackers' answer, if this machine accepts one; and whether any tracker is there for its jobs."""
+        agreed, has_tracker = None, False
+        for tracker in self._naming.settings.trackers:
+            try:
                 answer = await self._ask(tracker, JobVersion(job, name, (agreed or proposed).encode()))
                 agreed = agreed or self._accepted(answer, name, newest)
-        return agreed
+            except NotAuthorisedError:  # a tracker outside the cluster records no jobs
+                continue
+            except (MegalfsError, TimeoutError) as error:
+                log.debug("%s does not tell the version of the job %s: %s", tracker, job, error)
+            has_tracker = True
+        return agreed, has_tracker
+
+    async def _ask_members(self, job: str, name: str, newest: SignedName) -> SignedName | None:
+        """The oldest answer that the peers, the members on the LAN and the connected ones have recorded."""
+        naming, wanted = self._naming, JobVersion(job, name, b"")
+        endpoints = [*naming.settings.peers, *await naming.stand_ins.members(is_cut_off=True)]
+        members = Members.of(naming)
+        replies = await members.ask_each(endpoints, JOB_RECORDED, wanted, self._recorded, is_optional=True)
+        found = [each for reply in replies for each in reply.found.versions]
+        if not found:
+            sessions = [each for each in naming.peers.sessions.values() if naming.cluster.has(each.key)]
+            for recorded in await asyncio.gather(*(self._ask_session(each, wanted) for each in sessions)):
+                found += recorded
+        for answer in sorted(found, key=lambda each: each.at):
+            with suppress(MegalfsError):  # another member may have a valid record
+                if (signed := self._accepted(answer, name, newest)) is not None:
+                    return signed
+        return None
+
+    async def _ask_session(self, session: Session, wanted: JobVersion) -> list[JobVersion]:
+        try:
+            async with asyncio.timeout(AGAIN_S):
+                return (await self._naming.calls.ask_session(session, JOB_RECORDED, wanted)).versions
+        except MegalfsError, TimeoutError:  # the next round asks again
+            return []
+
+    async def _recorded(self, _: Asker, wanted: JobVersion) -> _Recorded:
+        """Handles `JOB_RECORDED`."""
+        files = self._taken, self._answers
+        found = await asyncio.to_thread(lambda: [each.find(wanted.job, wanted.name) for each in files])
+        return _Recorded([each for each in found if each is not None])
 
     async def _ask(self, tracker: str, proposed: JobVersion) -> JobVersion:
         try:
             async with asyncio.timeout(ANSWER_S):
-                return await self._calls.ask(endpoint_of(tracker), JOB, proposed)
+                return await self._naming.calls.ask(endpoint_of(tracker), JOB, proposed)
         except OwnNodeError:
             return await self._answers.answer(None, proposed)

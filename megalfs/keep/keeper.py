@@ -29,12 +29,13 @@ from megalfs.engine.protocol.orders import Machine
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError
 from megalfs.keep.checks import Checks
-from megalfs.keep.core.keep import Plan, Version, by_location, decide, settle, with_newest
-from megalfs.keep.core.ordered import last_gc, ordered_names
+from megalfs.keep.core.keep import Plan, Version, by_location, settle, with_newest
+from megalfs.keep.core.ordered import is_ordered_now, last_gc, ordered_names
 from megalfs.keep.fetches import Fetches
 from megalfs.keep.following import Following
 from megalfs.keep.jobs import Jobs
-from megalfs.keep.ledger import Ledger
+from megalfs.keep.leases import Leases
+from megalfs.keep.ledger import Ledger, plan_of
 from megalfs.keep.links import Links
 from megalfs.keep.reports import Reports
 from megalfs.keep.rereading import Rereading
@@ -77,26 +78,34 @@ class Keeper:
         self._following = following = Following(node, access, ledger, stagings)
         self._checks = checks = Checks(node.store, node.now, ledger, tasks)
         self._links = links = Links(
-            lambda: node.settings, node.now, ledger, checks, self._plan, following.remarks.step
+            lambda: node.settings,
+            node.now,
+            ledger,
+            checks,
+            self._plan,
+            following.remarks.step,
+            self._is_ordered_now,
         )
-        self._jobs = Jobs(node.store.root, lambda: node.settings, node.calls, ledger, following, tasks)
+        self._leases = leases = Leases(ledger, following)
+        self._jobs = Jobs(node.naming, node.now, ledger, following, tasks)
         self._fetches = fetches = Fetches(
             node, ledger, following, stagings, checks, links, tasks, self._let_one_go
         )
-        reports = Reports(node.now, ledger, following, checks, links, fetches)
+        reports = Reports(node.now, ledger, following, checks, links, fetches, jobs=self._jobs, leases=leases)
         self._routes = KeepRoutes(
-            lambda: node.settings,
-            node.key,
-            node.guard,
-            node.own_addresses,
-            ledger,
-            following,
-            checks,
-            links,
-            fetches,
-            reports,
-            tasks,
-            self._next_pass,
+            settings=lambda: node.settings,
+            key=node.key,
+            guard=node.guard,
+            own_addresses=node.own_addresses,
+            ledger=ledger,
+            following=following,
+            checks=checks,
+            links=links,
+            fetches=fetches,
+            reports=reports,
+            leases=leases,
+            tasks=tasks,
+            next_pass=self._next_pass,
         )
         self._planning = asyncio.Lock()  # keeps a plan from linking or fetching a version during its removal
         self._changed = asyncio.Event()  # set and replaced after each pass
@@ -152,14 +161,21 @@ class Keeper:
     def _obey(self) -> None:
         """Notes what the operator's orders say about this machine. The next plan carries it out."""
         assert self._node.orders is not None
-        notes, orders, settings = self._ledger.notes, self._node.orders.book.orders, self._node.settings
-        machine = Machine(host_name(), settings.host, settings.rack, settings.zone)
+        notes, orders, machine = self._ledger.notes, self._node.orders.book.orders, self._machine()
         notes.ordered = ordered_names(orders, machine, notes.ordered)
         if (seq := last_gc(orders, machine)) > notes.gc_seq:
             notes.gc_seq, notes.freed_at = seq, time.time()  # noqa: TID251 - compared with `left_at`
         self._ledger.write_later()
         self._ledger.wake.set()
         self._following.look_at_new()
+
+    def _is_ordered_now(self, version: Version) -> bool:
+        orders = self._node.orders
+        return orders is not None and is_ordered_now(orders.book.orders, self._machine(), version)
+
+    def _machine(self) -> Machine:
+        settings = self._node.settings
+        return Machine(host_name(), settings.host, settings.rack, settings.zone)
 
     async def _find_room(self, version: Version, sizes: Mapping[Oid, int]) -> Need:
         return (await self._fetches.find_room(version, sizes))[0]
@@ -187,15 +203,21 @@ class Keeper:
 
     async def _carry_out(self) -> Plan:
         now = time.time()  # noqa: TID251 - compared with dates of publishers and of subscriptions
+        locked = await self._leases.locked(now)
         before = self._ledger.notes.subscriptions, self._ledger.notes.versions
         newest = self._following.newest
         for each in [each for each in self._ledger.notes.versions if (each.left_at or 0.0) > now]:
             self._ledger.note(each, left_at=now)  # the clock was ahead
         self._ledger.notes.freed_at = min(self._ledger.notes.freed_at, now)
-        self._ledger.notes.subscriptions = settle(self._ledger.notes.subscriptions, newest, now=now)
-        self._jobs.pin_new()
+        self._leases.note_killed(now, locked)
+        for_pins = self._following.for_pins()
+        self._ledger.notes.subscriptions = settle(
+            self._ledger.notes.subscriptions, for_pins, now=now, locked=locked
+        )
+        self._jobs.pin_new(for_pins)
         subscriptions = self._ledger.subscriptions()
         self._ledger.notes.versions = with_newest(self._ledger.notes.versions, subscriptions, newest)
+        self._leases.forget_old(now)
         if (
             before != (self._ledger.notes.subscriptions, self._ledger.notes.versions)
             or self._ledger.is_unsaved
@@ -216,18 +238,14 @@ class Keeper:
         return plan
 
     def _plan(self, now: float) -> Plan:
-        settings = self._node.settings
-        return decide(
-            self._ledger.subscriptions(),
-            self._ledger.notes.versions,
-            now=now,
-            grace_s=settings.keep_grace,
-            freed_at=self._ledger.notes.freed_at,
-            earlier_max=settings.keep_versions,
+        notes = self._ledger.notes
+        return plan_of(
+            notes,
+            self._node.settings,
+            now,
             finishing=self._fetches.finishing(),
-            withdrawn=self._following.withdrawn | self._following.distrusted(self._ledger.notes.versions),
+            withdrawn=self._following.withdrawn | self._following.distrusted(notes.versions),
             former=self._former,
-            fixed=self._ledger.notes.fixed,
         )
 
     async def _let_one_go(self, version: Version, shortfall: Need) -> bool:

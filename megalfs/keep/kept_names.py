@@ -59,6 +59,9 @@ class PublishedNames(Follower):
         failed, is_settled = set[HostPort](), False
         self.resting.begin(name)
         try:
+            # A program need not wait for silent sources if the record is stored.
+            if not self.was_published(name):
+                await self._note_ruling(name)
             signed = await self._newest(name, self._sources(failed, asks_buckets=asks_buckets))
             is_settled = True
         except MegalfsError as error:
@@ -163,6 +166,13 @@ class PublishedNames(Follower):
         """Whether a key's records of a name count, as of its last lookup."""
         return follows(self._rulings.get(name), self._node.rulings.trust(name), key)
 
+    def was_published(self, name: str) -> bool:
+        """As of the name's last lookup."""
+        if without_channel(name) == name or chooses_version(name):
+            return True
+        ruling = self._rulings.get(name)
+        return ruling is not None and ruling.latest is not None
+
     def signers(self, name: str) -> tuple[str, ...]:
         """The owner and the operator, if both count."""
         ruling, operator = self._rulings.get(name), self._node.settings.followed_operator
@@ -260,6 +270,10 @@ class ReservedModels(PublishedNames):
     def trusts(self, name: str, key: NodeKey) -> bool:
         """As for the published name."""
         return super().trusts(published_name(name), key)
+
+    def was_published(self, name: str) -> bool:
+        """As for the published name."""
+        return super().was_published(published_name(name))
 
 
 def published_name(name: str) -> str:

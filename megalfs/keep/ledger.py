@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -13,7 +13,7 @@ from megalfs.engine.swarm.last_answers import LastAnswers
 from megalfs.engine.swarm.troubles import Troubles
 from megalfs.errors import MegalfsError
 from megalfs.keep.configured import configured_names
-from megalfs.keep.core.keep import Subscription, Version
+from megalfs.keep.core.keep import Location, Plan, Subscription, Version, decide
 from megalfs.keep.core.ordered import after_leaving, not_covered
 from megalfs.keep.versions import KeepRecords
 
@@ -99,17 +99,11 @@ class Ledger:
 
     def own_subscriptions(self) -> list[Subscription]:
         """The subscriptions of the setting `keep`, and of the operator's orders."""
-        names = configured_names(self._settings.keep)
-        own = [*names, *(each.name for each in self.notes.subscriptions if not each.who)]
-        own = [name for name in own if name not in self.notes.fixed]
-        names = tuple(dict.fromkeys([*names, *not_covered(self.notes.ordered, own)]))
-        return [Subscription(name=name, directory=self.directory) for name in names]
+        return _listed(self.notes, self._settings, self.directory)
 
     def subscriptions(self) -> list[Subscription]:
         """The subscriptions of the settings and of commands."""
-        followed = {each.location for each in self.notes.subscriptions if each.follows}
-        unnamed = [Subscription(name=name, directory=at, follows=True) for at, name in sorted(followed)]
-        return [*self.own_subscriptions(), *self.notes.subscriptions, *unnamed]
+        return _subscriptions(self.notes, self._settings, self.directory)
 
     @contextlib.contextmanager
     def reporting(self, topic: str) -> Iterator[None]:
@@ -122,3 +116,50 @@ class Ledger:
         else:
             self.troubles.end(topic)
             self._shown.pop(topic, None)
+
+
+def plan_of(
+    notes: KeepRecords,
+    settings: Settings,
+    now: float,
+    *,
+    finishing: Collection[str] = (),
+    withdrawn: Collection[str] = (),
+    former: Collection[Location] = (),
+) -> Plan:
+    """Applies `decide` to a root's notes. Only a running node knows the last three arguments."""
+    states = [each.serving for each in notes.subscriptions if each.serving is not None]
+    states += [each.last for each in notes.servers]
+    return decide(
+        _subscriptions(notes, settings, notes.keep_dir),
+        notes.versions,
+        now=now,
+        grace_s=settings.keep_grace,
+        freed_at=notes.freed_at,
+        earlier_max=settings.keep_versions,
+        finishing=finishing,
+        withdrawn=withdrawn,
+        former=former,
+        fixed=notes.fixed,
+        served={version.path for each in states for version in each.versions},
+    )
+
+
+def _listed(notes: KeepRecords, settings: Settings, directory: str) -> list[Subscription]:
+    names = dict.fromkeys(configured_names(settings.keep))
+    own = [*names, *(each.name for each in notes.subscriptions if not each.who)]
+    ordered = not_covered(notes.ordered, [name for name in own if name not in notes.fixed])
+    return [
+        *(Subscription(name=name, directory=directory, listed_in="settings") for name in names),
+        *(
+            Subscription(name=name, directory=directory, listed_in="orders")
+            for name in ordered
+            if name not in names
+        ),
+    ]
+
+
+def _subscriptions(notes: KeepRecords, settings: Settings, directory: str) -> list[Subscription]:
+    followed = {each.location for each in notes.subscriptions if each.follows}
+    unnamed = [Subscription(name=name, directory=at, follows=True) for at, name in sorted(followed)]
+    return [*_listed(notes, settings, directory), *notes.subscriptions, *unnamed]

@@ -42,16 +42,19 @@ class Links:
         checks: Checks,
         plan: Callable[[float], Plan],
         step_of: StepOf,
+        is_ordered_now: Callable[[Version], bool],
     ) -> None:
         """
         Args:
             plan: makes the plan for a time, from the current notes.
+            is_ordered_now: whether the operator lets a path move to a version without waiting for loads.
         """
         self._settings = settings
         self._now = now
         self._ledger = ledger
         self._checks = checks
         self._plan = plan
+        self._is_ordered_now = is_ordered_now
         self.blocked: dict[Location, MegalfsError] = {}
         """The names whose path is occupied by something else."""
         self.linked: dict[Location, str] | None = None
@@ -94,6 +97,8 @@ class Links:
             for location, each in links.items()
             if each is not None and location not in blocked
         }
+        if self.linked is None:
+            await self.loads.watch(set(filter(None, (linked | changed).values())), is_start=True)
         # Before any program can come through a new link.
         await self.loads.watch({*linked.values(), *filter(None, changed.values())})
         waiting: dict[Location, Wait] = {}
@@ -124,6 +129,8 @@ class Links:
     ) -> bool:
         """Whether a link must stay on its `old` version for now. If so, adds it to `waiting`. Blocks."""
         if version is None or location in self._hurried or (wait := self.loads.wait(old)) is None:
+            return False
+        if self._is_ordered_now(version):
             return False
         if any(each.path == old and each.is_whole for each in self._ledger.notes.versions):
             waiting[location] = wait

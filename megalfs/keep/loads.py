@@ -25,8 +25,6 @@ from megalfs.keep.core.loading import Loading, Wait
 from megalfs.keep.link_uses import time_uses, was_followed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from megalfs.config import Settings
 
 log = logging.getLogger(__name__)
@@ -64,7 +62,6 @@ class Loads:
         self._has_inotify = asyncio.Event()
         self._versions: dict[str, _Watched | None] = {}  # by path; None if it is one file, or too many
         self._folders: dict[int, tuple[_Watched, str]] = {}  # by watch
-        self._is_new = True
         self._lock = threading.Lock()
 
     async def run(self) -> None:
@@ -83,11 +80,10 @@ class Loads:
             await in_daemon_thread(self._read_locked)
             await asyncio.sleep(GATHER_S)
 
-    async def watch(self, paths: Collection[str]) -> None:
-        """Watches exactly these versions."""
+    async def watch(self, paths: Collection[str], *, is_start: bool = False) -> None:
+        """Watches exactly these versions. With `is_start`, a load may have begun while no node was watching."""
         if set(paths) != self._versions.keys():
-            await in_daemon_thread(self._watch, paths)
-        self._is_new = False
+            await in_daemon_thread(lambda: self._watch(paths, is_start=is_start))
         if self._inotify is not None:
             self._has_inotify.set()
 
@@ -133,7 +129,7 @@ class Loads:
                 self._inotify.close()
                 self._inotify = None
 
-    def _watch(self, paths: Collection[str]) -> None:
+    def _watch(self, paths: Collection[str], *, is_start: bool = False) -> None:
         with self._lock:
             self._read()
             for path in self._versions.keys() - paths:
@@ -141,7 +137,7 @@ class Loads:
             for path in paths - self._versions.keys():
                 self._versions[path] = watched = self._look_at(path)
                 if watched is not None:
-                    self._begin(watched)
+                    self._begin(watched, is_start=is_start)
 
     @staticmethod
     def _look_at(path: str) -> _Watched | None:
@@ -152,15 +148,12 @@ class Loads:
                 sizes[str(file)[len(top) + 1 :]] = file.lstat().st_size
         return _Watched(top, frozenset(sizes), Loading(sizes)) if 1 < len(sizes) <= FILES_MAX else None
 
-    def _begin(self, watched: _Watched) -> None:
-        """Adds the watches. A load may have begun before the node has started, so then its open files count."""
-        loading, wait_s = watched.loading, self._settings().keep_load_wait
-        weights = sorted(loading.weights)
-        loading.held.update(own := own_files_below(watched.top))
-        for name in weights if self._is_new else ():
-            if not loading.held[name] and is_any_open([Path(watched.top, name)]):
-                loading.opened(name, self._now(), wait_s=wait_s, own=own)
-                loading.held[name] += 1
+    def _begin(self, watched: _Watched, *, is_start: bool) -> None:
+        """Adds the watches."""
+        weights = sorted(watched.loading.weights)
+        watched.loading.held.update(own := own_files_below(watched.top))
+        if is_start:
+            self._count_start(watched, own)
         count_opens(watched.paths())
         try:
             self._inotify = inotify = self._inotify or INotify()
@@ -174,6 +167,15 @@ class Loads:
         except OSError as error:
             hint = "raise the sysctls fs.inotify.max_user_watches and max_user_instances"
             log.warning("a switch cannot wait for loads of %s: %s; %s", watched.top, error.strerror, hint)
+
+    def _count_start(self, watched: _Watched, own: Mapping[str, int]) -> None:
+        """The node's start counts as an open, and so do the weights that are open now."""
+        loading, wait_s = watched.loading, self._settings().keep_load_wait
+        loading.missed(self._now())
+        for name in sorted(loading.weights):
+            if not loading.held[name] and is_any_open([Path(watched.top, name)]):
+                loading.opened(name, self._now(), wait_s=wait_s, own=own)
+                loading.held[name] += 1
 
     def _end(self, watched: _Watched | None) -> None:
         if watched is None or self._inotify is None:

@@ -1,7 +1,7 @@
 """Reports the state of each kept name to `keep`, `status` and the fleet. It changes nothing."""
 
 import shlex
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import UTC, datetime
 from itertools import chain
 from math import ceil
@@ -10,13 +10,14 @@ from msgspec.structs import replace
 
 from megalfs.engine.disk.mounts import MountHangError
 from megalfs.engine.names.lookup import WithdrawnError
-from megalfs.engine.protocol.health import Keeping, Kept
+from megalfs.engine.protocol.health import SERVERS_MAX, Keeping, Kept
 from megalfs.engine.protocol.revisions import chooses_version
-from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
 from megalfs.keep.checks import Checks
 from megalfs.keep.core.keep import (
     ID_DIGITS,
     Location,
+    Subscription,
     Version,
     by_location,
     channel_locations,
@@ -26,6 +27,8 @@ from megalfs.keep.core.keep import (
 from megalfs.keep.fetches import Fetches, sources_of
 from megalfs.keep.follower import Silence
 from megalfs.keep.following import Following
+from megalfs.keep.jobs import Jobs
+from megalfs.keep.leases import Leases
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.links import Links
 
@@ -43,6 +46,9 @@ class Reports:
         checks: Checks,
         links: Links,
         fetches: Fetches,
+        *,
+        jobs: Jobs,
+        leases: Leases,
     ) -> None:
         self._now = now
         self._ledger = ledger
@@ -50,6 +56,8 @@ class Reports:
         self._checks = checks
         self._links = links
         self._fetches = fetches
+        self._jobs = jobs
+        self._leases = leases
 
     def kept(self) -> list[Kept]:
         """Every subscribed name, with its progress."""
@@ -71,20 +79,14 @@ class Reports:
             for location, state in zip(locations, self.states(locations, who), strict=True)
         ]
 
-    def states(self, locations: Iterable[Location], who: str, *, needs_link: bool = True) -> list[Kept]:
+    def states(self, locations: Collection[Location], who: str, *, needs_link: bool = True) -> list[Kept]:
         """Reports on names. For a job (`who`) it reports the version that the job is pinned to.
 
         Args:
             needs_link: a version whose switch waits for loads is not ready yet.
         """
         versions, subscriptions = by_location(self._ledger.notes.versions), self._ledger.subscriptions()
-        pinned = {
-            subscription.location: subscription.oid
-            for subscription in subscriptions
-            if subscription.who == who
-        }
-        alone = {each.location for each in subscriptions if each.who == who and each.is_alone}
-        jobs = {each.location: each.stands_for for each in subscriptions if each.who == who and each.job}
+        own = {each.location: each for each in subscriptions if each.who == who}
         channels = channel_locations(subscriptions, self._ledger.notes.fixed)
         lent = set(channels.values())
         # The others are followed only by programs, which get each version's own path.
@@ -93,13 +95,8 @@ class Reports:
         for location in locations:
             here = versions.get(location, [])
             if who:
-                here = [version for version in here if version.oid == pinned.get(location)]
-                state = replace(
-                    self._how(location, here, is_followed=False), path=here[0].path if here else ""
-                )
-                state = replace(state, stands_for=jobs.get(location, state.stands_for))
-                found.append(replace(state, why=state.why or ALONE) if location in alone else state)
-            elif location in pinned:
+                found.append(self._of_pin(location, here, own.get(location)))
+            elif location in own:
                 state, link = self._how(location, here, is_followed=True), channels.get(location, location)
                 is_ahead = location not in with_path and (link in self._links.waiting or location in lent)
                 found.append(state if is_ahead else self._at_link(state, link, here))
@@ -110,16 +107,49 @@ class Reports:
                     if location in self._links.blocked
                     else state
                 )
-        step_of = self._following.remarks.known_step
-        found = [
-            replace(
-                each,
-                step=step_of(each.name, each.have_version or (each.version if each.have == each.seq else "")),
+        servers, shown = self._leases.servers(), []
+        for location, state in zip(locations, found, strict=True):
+            had = state.have_version or (state.version if state.have == state.seq else "")
+            of_name = sorted(
+                servers.get(location, ()), key=lambda each: (each.state != "failed", each.counts)
             )
-            for each in found
-        ]
-        # A job stays on its version.
-        return [each if who and each.seq else self._following.of(each.name).shown(each) for each in found]
+            step = self._following.remarks.known_step(state.name, had)
+            whole = replace(state, step=step, servers=tuple(of_name[:SERVERS_MAX]))
+            # A job stays on its version.
+            shown.append(whole if who and whole.seq else self._following.of(whole.name).shown(whole))
+        return shown
+
+    def unpublished(self, location: Location) -> Kept:
+        """The state of a channel or a label that was never published, for those who may not have its main name."""
+        state, name = self._how(location, [], is_followed=False), location[1]
+        if (newest := self._following.newest.get(name)) is None:
+            return state
+        hint = f"megalfs versions {shlex.quote(newest.record.name)}"
+        error = NotFoundError(f"{typed_name(name)} is not published", hint=hint)
+        return _failed(replace(state, stands_for=newest.record.name), error)
+
+    def _of_pin(self, location: Location, here: Sequence[Version], pin: Subscription | None) -> Kept:
+        """The state of the version that a named subscriber is pinned to."""
+        here = [each for each in here if pin is not None and each.oid == pin.oid]
+        state = replace(self._how(location, here, is_followed=False), path=here[0].path if here else "")
+        if pin is None:
+            return state
+        if pin.oid is None and not self._following.was_published(pin.name):
+            return replace(self.unpublished(location), path="")
+        if not pin.job:
+            return state
+        if (silence := self._jobs.silence(pin)) is not None:
+            error, is_final = silence
+            return _failed(state, error) if is_final else replace(state, why=error.line)
+        newest = self._following.newest.get(pin.name)
+        is_replaced = newest is not None and str(newest.record.oid) != pin.oid
+        if here and is_replaced and state.code in {NotFoundError.exit_code, TemporaryError.exit_code}:
+            why = (
+                f"the job {pin.job} has the version {state.version}, which is freed, or on no machine that answers;"
+                " a job with another id gets the newest version"
+            )
+            state = replace(state, why=why)
+        return replace(state, stands_for=pin.stands_for, why=state.why or (ALONE if pin.is_alone else ""))
 
     def _at_link(self, state: Kept, link: Location, here: Sequence[Version]) -> Kept:
         """Adjusts a state to match the name's path. A version counts only once the link points to it."""

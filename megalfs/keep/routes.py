@@ -26,17 +26,17 @@ from megalfs.keep.core.keep import (
     channel_locations,
     parse_kept_name,
 )
-from megalfs.keep.core.lease import FOLLOW_PATH, LAST_RUN, LAST_RUN_S, LEASE_S, FollowAnswer, FollowRequest
+from megalfs.keep.core.lease import FOLLOW_PATH, LAST_RUN, FollowAnswer, FollowRequest
 from megalfs.keep.core.ordered import FORMER
 from megalfs.keep.fetches import Fetches
 from megalfs.keep.following import Following
+from megalfs.keep.leases import Leases
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.links import Links
 from megalfs.keep.reports import Reports
 from megalfs.keep.versions import spelled_as, usage
 from megalfs.syntax.hostport import HostPort
 
-RENEWED_S = 10.0
 ANSWER_S_MAX = 5.0  # a waiting client then shows progress and asks again
 
 
@@ -63,6 +63,7 @@ class KeepRoutes:
 
     def __init__(
         self,
+        *,
         settings: Callable[[], Settings],
         key: SigningKey,
         guard: Guard,
@@ -73,6 +74,7 @@ class KeepRoutes:
         links: Links,
         fetches: Fetches,
         reports: Reports,
+        leases: Leases,
         tasks: Tasks,
         next_pass: Callable[[], Awaitable[object]],
     ) -> None:
@@ -90,6 +92,7 @@ class KeepRoutes:
         self._links = links
         self._fetches = fetches
         self._reports = reports
+        self._leases = leases
         self._tasks = tasks
         self._next_pass = next_pass
 
@@ -173,7 +176,7 @@ class KeepRoutes:
         return state
 
     async def _wait(self, is_over: Callable[[], bool], wait_s: float | None) -> None:
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(TimeoutError):  # the caller reports the state, and its client asks again
             async with asyncio.timeout(ANSWER_S_MAX if wait_s is None else min(wait_s, ANSWER_S_MAX)):
                 while not is_over():
                     await self._next_pass()
@@ -186,27 +189,35 @@ class KeepRoutes:
         main, who = (directory, parse_kept_name(asked.name)), asked.who if asked.job else ""
         location = main if asked.job else self._own_channels().get(main, main)
         is_new = all(each.who != asked.who for each in self._ledger.notes.subscriptions)
-        self._lease(location, asked, asked.pinned)
+        self._leases.renew(main, location, asked, asked.pinned)
         if is_new:
             await self._look_again([location], who)
             await self._checks.check_now([location], who)
         enough: dict[str, Any] = dict(asked.enough)
 
         def state() -> Kept:
+            if location == main and not (asked.pinned or who or self._following.was_published(main[1])):
+                return self._reports.unpublished(main)
             return self._unless_overtaken(self._reports.states([location], who, needs_link=False)[0], enough)
 
         def successor() -> Version | None:
             now = state()
-            here = (each for each in self._ledger.notes.versions if each.location == location)
-            linked = next((each for each in here if each.is_whole and each.seq == now.have), None)
-            is_due = asked.moves and (asked.pinned or now.state != "fetching")
-            return linked if is_due and linked is not None and linked.oid != asked.pinned else None
+            here = [each for each in self._ledger.notes.versions if each.location == location]
+            found = next((each for each in here if each.is_whole and each.seq == now.have), None)
+            if now.state == "fetching" and not asked.pinned:
+                # A server need not wait for a version that it will avoid.
+                coming = (each for each in here if each.seq == now.seq and not each.is_whole)
+                found = None if asked.serving is None else next(coming, None)
+            if found is not None and asked.serving is not None:
+                found = self._leases.for_server(main, found, asked.serving)
+            is_due = asked.moves and found is not None and found.is_whole and found.oid != asked.pinned
+            return found if is_due else None
 
         if asked.moves:
             await self._wait(lambda: successor() is not None, asked.wait_s)
-        now = state()
-        if (version := successor()) is not None:
-            self._lease(location, asked, version.oid)
+        now, version, memory = state(), successor(), self._leases.memory(main)
+        if version is not None:
+            self._leases.renew(main, location, replace(asked, failure=None), version.oid)
             if location[1] in self._following.unknown or self._following.of(location[1]).is_unanswered(
                 version
             ):
@@ -218,32 +229,10 @@ class KeepRoutes:
         sources = map(
             str, (*named.peers, *named.trackers, *named.keys, *self._own_addresses(), self._key.public)
         )
-        return web.json_response(
-            to_builtins(FollowAnswer(oid, path, now, enough, is_withdrawn, list(sources), step))
-        )
-
-    def _lease(self, location: Location, asked: FollowRequest, oid: str) -> None:
-        """Subscribes for `LEASE_S`, and pins a version."""
-        now, known = time.time(), self._ledger.notes.subscriptions  # noqa: TID251 - outlives this process
-        new = Subscription(name=location[1], directory=location[0], who=asked.who, job=asked.job)
-        lease = next((each for each in known if each.who == asked.who and each.job), new)
-        pin = oid or (lease.oid if asked.job else "")
-        leases = [replace(lease, until=now + LEASE_S, oid=pin, follows=asked.follows)]
-        for each in (each for each in known if each.who == asked.who):
-            is_fresh = now < (each.until or 0.0) - LEASE_S + RENEWED_S
-            if (
-                is_fresh
-                and replace(leases[0], until=each.until) == each
-                and (oid == asked.pinned or not asked.stays)
-            ):
-                return  # a waiting program asks every second, and each change is synced to the disk
-        others = [each for each in known if each.who != asked.who]
-        if asked.stays and oid:
-            others = [each for each in others if (each.who, each.location) != (LAST_RUN, location)]
-            leases.append(replace(new, who=LAST_RUN, job="", until=now + LAST_RUN_S, oid=oid))
-        self._ledger.notes.subscriptions = [*others, *leases]
-        self._ledger.write_later()
-        self._ledger.wake.set()
+        answer = FollowAnswer(oid, path, now, enough, is_withdrawn, list(sources), step)
+        if version is not None and asked.serving is not None:
+            answer = replace(answer, remembered=memory.usable, is_retry=memory.has_failed(oid))
+        return web.json_response(to_builtins(answer))
 
     async def _drop(self, _: web.Request, asked: _DropRequest) -> web.Response:
         """Removes the subscriptions of `who` to the given names, or all of them if no name is given."""
@@ -256,6 +245,8 @@ class KeepRoutes:
         self._ledger.notes.subscriptions = [
             subscription for subscription in self._ledger.notes.subscriptions if subscription not in gone
         ]
+        if asked.who == LAST_RUN:
+            self._leases.forget(asked.names)
         await self._ledger.write()
         self._ledger.wake.set()
         dropped = {subscription.name for subscription in gone}

@@ -15,7 +15,7 @@ import shutil
 import stat
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -58,6 +58,7 @@ from megalfs.errors import (
 )
 from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.keep.core.keep import HUB_NAMES, VERSIONS, Location, Subscription, Version, has_publisher
+from megalfs.keep.core.serving import ServerMemory
 from megalfs.keep.link_uses import read_link
 
 if TYPE_CHECKING:
@@ -99,6 +100,7 @@ class KeepRecords(Struct):
     gc_seq: int = 0
     fixed: set[str] = field(default_factory=set)
     departures: int = 0  # of the root, when these orders were taken
+    servers: list[ServerMemory] = field(default_factory=list)
 
     @classmethod
     def read(cls, root: Root) -> KeepRecords:
@@ -429,7 +431,7 @@ def has_other_record(version: Version, others: Collection[Version]) -> bool:
 
 
 def is_open(version: Version, others: Collection[Version]) -> bool:
-    """Whether a program has opened or mapped a file that only this version has, or has `held` the version."""
+    """Whether a program has opened or mapped a file that only this version has, or has locked the version."""
     with suppress(OSError), ExitStack() as stack:
         stack.callback(os.close, fd := os.open(version.path, os.O_RDONLY | os.O_NONBLOCK))
         try:
@@ -437,17 +439,6 @@ def is_open(version: Version, others: Collection[Version]) -> bool:
         except BlockingIOError:
             return True
     return is_any_open(own_files(version, others).values())
-
-
-@contextmanager
-def held(path: Path) -> Iterator[None]:
-    """Keeps the version at a path from being removed, until the programs that the block starts have ended."""
-    with ExitStack() as stack:
-        with suppress(OSError):  # a file system without locks leaves that to the program's lease
-            stack.callback(os.close, fd := os.open(path, os.O_RDONLY))
-            fcntl.flock(fd, fcntl.LOCK_SH)
-            os.set_inheritable(fd, True)
-        yield
 
 
 def own_files(version: Version, others: Collection[Version]) -> dict[Inode, Path]:

@@ -6,6 +6,7 @@ import math
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Generator, Set
 from contextlib import closing, suppress
 from functools import partial
@@ -31,6 +32,7 @@ from megalfs.errors import (
 )
 from megalfs.keep.core.keep import parse_kept_name
 from megalfs.keep.core.lease import FOLLOW_PATH, LEASE_S, FollowAnswer, FollowRequest
+from megalfs.keep.core.serving import ServerFailure, ServerState
 from megalfs.training.node import KeepingNode
 
 log = logging.getLogger(__name__)
@@ -39,6 +41,8 @@ StrPath = str | os.PathLike[str]
 ASK_S_MAX = 60.0
 HELD_S = 1.0  # `close` in another thread waits for a running request
 RETRY_S = 0.1
+RESTART_S = 60.0
+CHANGE_S = 5.0  # the node of another rank may be starting or stopping
 
 
 class VersionPath(PosixPath):
@@ -87,8 +91,8 @@ def follow(
 
 def _versions(lease: Lease, wait_s: float) -> Generator[VersionPath]:
     with closing(lease):
-        while (path := lease.next(wait_s)) is not None:
-            yield path
+        while (answer := lease.move(wait_s)) is not None:
+            yield VersionPath.of(answer.path, answer.step)
 
 
 class Lease:
@@ -102,35 +106,45 @@ class Lease:
         sources: Set[str] = frozenset(),
     ) -> None:
         self.state = Kept(name=request.name, path="")
+        self.who = request.who
         self._request = request
+        self._serving = request.serving
+        self._failures: deque[ServerFailure] = deque()  # that the node has not got yet
+        self._answered_at = time.monotonic()  # or when it began to ask
         self._own = own or KeepingNode(root=root)
         self._sources = sources
         self._root = root_of(root)
         self._may_use_machine = root is None and "MEGALFS_ROOT" not in os.environ and not sources
-        self._has_answer = self._has_version = False
+        self._has_answer = False
         self._warning = ""
         self._turn = threading.Lock()  # a late renewal would move the pin back
         self._closed = threading.Event()
         self._renewal = threading.Thread(target=self._renew, name="megalfs-follow", daemon=True)
 
-    def next(self, wait_s: float, *, is_quiet: bool = False) -> VersionPath | None:
+    def move(self, wait_s: float, *, is_quiet: bool = False) -> FollowAnswer | None:
         """Moves the pin to the next version. Returns None if none comes in time, or after `close`."""
         until = time.monotonic() + wait_s
         while not self._closed.is_set():
             left_s = max(0.0, until - time.monotonic())
             try:
                 answer = self._ask(moves=True, wait_s=min(left_s, HELD_S))
-            except NotFoundError:
-                with suppress(BusyError):  # another rank was faster
-                    self._own.start()
-                    continue
+            except NotFoundError as error:
+                if self._is_node_restarting():
+                    self._warn(error.line)
+                else:
+                    with suppress(BusyError):  # another rank was faster
+                        self._own.start()
+                        continue
             except TemporaryError as error:
-                if not self._has_answer:
+                if self._has_answer:
+                    self._warn(error.line)
+                elif time.monotonic() < self._answered_at + CHANGE_S:
+                    until = max(until, time.monotonic() + 2 * RETRY_S)
+                else:
                     error.hint = "follow needs a node that megalfs node start runs, or none"
                     raise
-                self._warn(error.line)
             else:
-                self._check(answer)
+                self._check(answer, is_quiet=is_quiet)
                 if answer.state.state == "failed" and not is_quiet:
                     self._warn(answer.state.why)
                 elif (
@@ -141,20 +155,38 @@ class Lease:
                 ):
                     log.warning("%s: %s", answer.state.name, answer.state.why)
                 if answer.path:
-                    return VersionPath.of(answer.path, answer.step)
+                    return answer
             if time.monotonic() >= until:
                 break
             self._closed.wait(RETRY_S)
         return None
 
+    def _is_node_restarting(self) -> bool:
+        """A server that runs is in no hurry. A node of its own would take the root from the one that returns."""
+        is_serving = self._serving is not None and self._serving.current is not None
+        return is_serving and time.monotonic() < self._answered_at + RESTART_S
+
     def stay(self) -> None:
         """Keeps the pinned version, and lets the node fetch no newer one for this lease."""
         with self._turn:
             self._request = replace(self._request, follows=False)
-        with suppress(MegalfsError):
-            self._ask(moves=False)
+        self._tell()
 
-    def _check(self, answer: FollowAnswer) -> None:
+    def report(self, serving: ServerState, failure: ServerFailure | None = None) -> None:
+        """Sets a server's state for the next request. Does not wait."""
+        if failure is not None:
+            self._failures.append(failure)
+        self._serving = serving
+
+    def hand_over(self, *, is_locked: bool) -> None:
+        """Leaves the pin to the program that this process becomes, and stops a node that runs in this process.
+
+        Args:
+            is_locked: the program has the lock of `keep/locks.py`. Otherwise the lease ends after `LEASE_S`.
+        """
+        self._end(replace(self._request, follows=False, is_locked=is_locked))
+
+    def _check(self, answer: FollowAnswer, *, is_quiet: bool) -> None:
         if not self._has_answer:
             self._has_answer = True
             self._renewal.start()
@@ -164,11 +196,10 @@ class Lease:
                     hint="add that to its peers, trackers or trusted_keys, or pass another root",
                 )
         self.state = state = answer.state
-        if state.stands_for and state.name == self._request.name and not self._has_version:
-            raise NotFoundError(f"{state.name} is not published", hint=f"megalfs versions {state.stands_for}")
-        self._has_version |= bool(answer.path)
         if state.state != "failed":
             return
+        if state.stands_for and state.code == NotFoundError.exit_code and not (state.seq or is_quiet):
+            raise NotFoundError(f"{state.name} is not published", hint=f"megalfs versions {state.stands_for}")
         is_lasting = state.code in {PolicyError.exit_code, SpaceError.exit_code} and not answer.is_withdrawn
         if is_lasting and not answer.pinned:
             raise error_class(state.code)(f"{state.name}: {state.why}")
@@ -181,7 +212,11 @@ class Lease:
     def _ask(self, *, moves: bool, wait_s: float = 0.0) -> FollowAnswer:
         """Raises NotFoundError if no node runs."""
         with self._turn:
-            body = msgspec.to_builtins(replace(self._request, moves=moves, wait_s=wait_s))
+            serving, failure = self._serving, self._failures[0] if self._failures else None
+            request = replace(self._request, moves=moves, wait_s=wait_s, serving=serving, failure=failure)
+            if serving is not None and serving.current is not None:
+                request = replace(request, pinned=serving.current.oid)
+            body = msgspec.to_builtins(request)
             try:
                 root = Root.open(self._root, create=False)
                 post = partial(post_node, root, running_node(root))
@@ -192,22 +227,32 @@ class Lease:
                 post = partial(post_machine, settings)
             answer = msgspec.convert(post(FOLLOW_PATH, timeout_s=ASK_S_MAX, body=body), FollowAnswer)
             self._request = replace(self._request, pinned=answer.pinned, enough=answer.enough)
+            self._answered_at = time.monotonic()
+            if failure is not None:
+                self._failures.popleft()
             return answer
+
+    def _tell(self) -> None:
+        with suppress(MegalfsError):  # the node may be restarting; a lease that it does not hear of expires
+            self._ask(moves=False)
 
     def _renew(self) -> None:
         while not self._closed.wait(LEASE_S / 6):
-            with suppress(MegalfsError):
-                self._ask(moves=False)
+            self._tell()
 
     def close(self) -> None:
         """Removes the pin. The name stays followed until the lease ends, so the last path outlasts a `break`."""
+        self._end(replace(self._request, pinned=""))
+
+    def _end(self, last: FollowRequest) -> None:
         self._closed.set()
         try:
             if self._has_answer:
                 self._renewal.join()
+                for _ in range(len(self._failures)):
+                    self._tell()
                 with self._turn:
-                    self._request = replace(self._request, pinned="")
-                with suppress(MegalfsError):
-                    self._ask(moves=False)
+                    self._request, self._serving = last, None
+                self._tell()
         finally:
             self._own.close()

@@ -4,8 +4,11 @@ import os
 import signal
 from pathlib import Path
 
-from processes import wait_until
+import pytest
+import warm
+from processes import ask, free_port, wait_until
 
+from megalfs.cli.program import with_path
 from megalfs.engine.store.root import Root
 from megalfs.keep.versions import KeepRecords
 
@@ -51,30 +54,72 @@ def test_it_restarts_for_a_new_version_and_passes_signals_on(megalfs):
     publish(megalfs, "two")
     assert (text, started(running, 2)[0], Path(f"/proc/{pid}").exists()) == ("one", "two", False)
     assert running.stop(signal.SIGUSR1).code == 5
-    running = megalfs.start("run", "m", "--", "sh", "-c", SERVER)
-    started(running)
-    assert running.stop().code == -signal.SIGTERM
 
 
-def test_the_version_outlasts_a_killed_run_and_its_subscriptions(megalfs):
+def test_it_becomes_its_program_whose_lock_keeps_the_lease(megalfs):
     publish(megalfs, "one")
+    megalfs.environ["MEGALFS_KEEP_GRACE"] = "0s"
     megalfs.serve("node", "start")
     running = megalfs.start("run", "m", "--", "sh", "-c", SERVER)
     _, pid, path = started(running)
+    assert pid == warm.pid_of(running.process)
+    publish(megalfs, "two")
+    assert megalfs.ok("run", "m", "--", "cat", "{}/w").out == "two"
 
-    def subscriptions():
-        return KeepRecords.read(Root.open(megalfs.root, create=False)).subscriptions
+    def runs():
+        subscriptions = KeepRecords.read(Root.open(megalfs.root, create=False)).subscriptions
+        return [each.who.split("-")[1] for each in subscriptions if each.who != "run"]
 
-    try:
-        wait_until(
-            lambda: [each.follows for each in subscriptions()] == [False, False],
-            "the node has saved the run's last lease, and the one for the next run",
-        )
-        running.kill()
-        for each in subscriptions():
-            megalfs.ok("drop", "--as", each.who)
-        megalfs.ok("gc")
-        assert (path / "w").exists()
-    finally:
-        os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: runs() == [str(pid)], "only the program that runs has a lease")
+    assert f"run-{pid}-" in megalfs.ok("gc").err
+    assert (path / "w").exists()
+    assert running.stop().code == -signal.SIGTERM
     wait_until(lambda: not path.exists(), "the version is removed")
+
+
+def test_a_server_falls_back_and_its_node_remembers_that(megalfs):
+    publish(megalfs, "one")
+    megalfs.environ["MEGALFS_KEEP_GRACE"] = "0s"
+    node = megalfs.serve("node", "start")
+    program = f"grep -q bad {{}}/w && exit 7; {SERVER}"
+    running = megalfs.start("run", "m", "--restart", "--", "sh", "-c", program)
+    started(running)
+    publish(megalfs, "bad")
+    assert started(running, 2)[0] == "one"
+    wait_until(lambda: "it exited with 7" in megalfs.run("fleet").out, "the fleet shows the failure")
+    assert megalfs.run("fleet").code == 9
+    assert b'state="failed"' in ask(node.address, "/metrics").body
+    running.stop()
+    running = megalfs.start("run", "m", "--restart", "--", "sh", "-c", SERVER)
+    assert started(running)[0] == "one"
+    publish(megalfs, "three")
+    text, pid, _ = started(running, 2)
+    assert text == "three"
+    wait_until(lambda: megalfs.run("fleet").code == 0, "the name has moved")
+    os.kill(pid, signal.SIGTERM)
+    assert (running.wait().code, running.out.count("\n")) == (-signal.SIGTERM, 2), "a stop is no failure"
+
+
+def test_a_server_that_is_never_ready_ends_with_all_its_descendants(megalfs):
+    publish(megalfs, "one")
+    program = "(setsid sleep 600 & echo $!); exec sleep 600"
+    flags = "--restart", "--ready", f"127.0.0.1:{free_port()}/health?full=1", "--ready-within", "1s"
+    done = megalfs.run("run", "m", *flags, "--", "sh", "-c", program)
+    assert (done.code, "not ready within 1 s" in done.err) == (5, True)
+    assert not Path("/proc", done.out.strip()).exists()
+
+
+@pytest.mark.parametrize(
+    ("given", "got"),
+    [
+        ("{}", "/m"),
+        ("--model={}/w,{}", "--model=/m/w,/m"),
+        ("[ -d {} ] && echo ${X} {{}}", "[ -d /m ] && echo ${X} {}"),
+        ("serve {} --set '{\"a\": {}}' {}", "serve /m --set '{\"a\": {}}' /m"),
+        ('{"a": {"b": {}}, "c": "{}"}', None),
+        ("--tools=[{}]", None),
+        ("[" * 300, None),
+    ],
+)
+def test_the_path_replaces_braces_outside_json(given, got):
+    assert with_path(given, Path("/m")) == (got or given)

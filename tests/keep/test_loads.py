@@ -110,6 +110,16 @@ def test_a_switch_waits_for_a_load(machine, case):
     assert (machine.keep("--now") / SHARDS[0]).read_bytes().startswith(b"%8d" % 2)
 
 
+def test_a_restart_counts_as_an_open(machine, program):
+    machine.start()
+    program.open(machine.keep() / SHARDS[0])
+    machine.node.kill()
+    machine.publish(2)
+    machine.start()
+    wait_until(lambda: "before the node's start" in machine.megalfs.ok("keep").out, "the switch waits")
+    assert program.open(machine.link / SHARDS[1]) == 1
+
+
 def test_the_path_moves_when_its_version_has_rested(machine, program):
     machine.start(keep_load_wait="1s")
     program.open(machine.keep() / SHARDS[0], holds=True)

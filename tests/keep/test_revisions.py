@@ -78,7 +78,21 @@ def test_an_unknown_revision_is_an_error_and_a_label_never_moves(cluster):
         assert done.code != 0
         assert words in done.err
     assert cluster.pulled("b") == "one"
-    assert "stands for b" in gpu.ok("keep", "b@later", "--as", "k").err
+    assert "stands for b" in gpu.ok("keep", "b@later").err
+    gpu.ok("keep", "b@later", "--job", "1", "--wait", "0")
+    for argv in (
+        ("keep", "--job", "1", "--wait", "20"),
+        ("keep", "b@later", "--as", "k"),
+        ("run", "b@later", "--", "true"),
+        ("run", "b@later", "--job", "2", "--", "true"),
+    ):
+        done = gpu.run(*argv)
+        assert (done.code, "b@later is not published" in done.err) == (3, True), done.err
+    cluster.head.ok("unpublish", "b@canary")
+    wait_until(
+        lambda: gpu.ok("run", "b@canary", "--", "cat", "{}/w").out == "one", "the channel is withdrawn"
+    )
+    assert kept(gpu, "b@canary", "--job", "3") == "one"
 
 
 def test_a_rollout_keeps_the_message_and_the_label(cluster):
@@ -100,7 +114,6 @@ def test_a_job_has_the_version_of_its_first_machine(cluster):
     assert head.ok("run", "d", "--job", "8", "--", "cat", "{}/w").out == "two"
     assert gpu.run("run", "d", "--job", "7", "--restart", "--", "true").code == 2
     assert gpu.run("run", "d", "--job", "", "--", "true").code == 2
-    assert "d@later is not published" in gpu.run("run", "d@later", "--", "true").err
 
 
 def test_a_label_has_its_own_path_and_a_program_moves_no_kept_one(cluster):
@@ -144,4 +157,6 @@ def test_a_job_outlasts_its_channel_and_its_tracker(cluster):
     assert kept(gpu, "f") == "three"
     head.close()
     assert gpu.ok("run", "f", "--job", "9", "--", "cat", "{}/w").out == "one"
+    done = gpu.run("keep", "f", "--job", "new", "--wait", "2")
+    assert (done.code, "no tracker and no member tells" in done.err) == (5, True), done.err
     assert "could be asked" in gpu.run("run", "f@v1", "--", "true").err

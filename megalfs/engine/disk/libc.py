@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 AT_FDCWD = -100
 _MFD_CLOEXEC = 1
 _RWF_NOWAIT = 8
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # system calls; glibc has functions for them only since 2.36
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 def call_libc(name: str, *arguments: object) -> int:
@@ -51,13 +51,11 @@ def is_cached(fd: int, offset: int) -> bool:
     return bool(libc().preadv2(fd, vector, 1, c_int64(offset), _RWF_NOWAIT) == 1)
 
 
-def pidfd_open(pid: int) -> int:
-    """Opens a descriptor that stands for one process, even if its number is used again."""
-    return _checked("syscall", _PIDFD_OPEN, pid, 0)
+def adopt_orphans() -> None:
+    """Makes this process the parent of every descendant whose own parent ends."""
+    from ctypes import c_ulong
 
-
-def pidfd_send_signal(fd: int, number: int) -> None:
-    _checked("syscall", _PIDFD_SEND_SIGNAL, fd, number, None, 0)
+    call_libc("prctl", _PR_SET_CHILD_SUBREAPER, *map(c_ulong, (1, 0, 0, 0)))
 
 
 def _checked(name: str, *arguments: object) -> int:

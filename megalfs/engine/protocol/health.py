@@ -6,6 +6,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 TROUBLE_CHARS_MAX = 1000
+SERVER_CHARS_MAX = 255
+SERVERS_MAX = 64  # of one name on one machine
 type HookState = Literal["", "running", "failed"]
 
 
@@ -27,6 +29,22 @@ class ByteSources(Struct, frozen=True):
     outside: int = 0
     neighbours: int = 0
     own_disk: int = 0
+
+
+class ServerReport(Struct, frozen=True):
+    """The program of a `megalfs run --restart`, or a failure of one that the machine remembers.
+
+    Attributes:
+        version: the first digits of its oid; "" until the first one is here.
+        state: a server without `--ready` is only ever `running`.
+        counts: it is ready, or has run for long enough.
+        why: it has failed.
+    """
+
+    version: Annotated[str, Meta(max_length=64)]
+    state: Literal["starting", "running", "ready", "failed"]
+    counts: bool = False
+    why: Annotated[str, Meta(max_length=SERVER_CHARS_MAX)] = ""
 
 
 class Kept(Struct, frozen=True, kw_only=True):
@@ -65,6 +83,7 @@ class Kept(Struct, frozen=True, kw_only=True):
     waited: int = 0
     stands_for: str = ""
     step: int | None = None
+    servers: Annotated[tuple[ServerReport, ...], Meta(max_length=SERVERS_MAX)] = ()
 
     def answers_to(self, name: str) -> bool:
         """Whether this entry is `name`, or the channel that programs find under `name`."""

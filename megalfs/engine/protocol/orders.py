@@ -42,6 +42,8 @@ class Order(Struct, frozen=True, omit_defaults=True):
         pattern: the machines that it is for; see `Machine.matches`.
         owner: the key that owns the name; "" leaves the name to its next publisher.
         seq: the signing time in seconds, or more than that of every order which the operator knew.
+        now: the oid, or its first digits, of a version to which the path of the name moves without waiting for loads.
+        now_seq: the `seq` of that version's record; 0 if each machine signs its own.
     """
 
     verb: str
@@ -49,6 +51,8 @@ class Order(Struct, frozen=True, omit_defaults=True):
     pattern: Annotated[str, Meta(max_length=255)] = ""
     owner: str = ""
     seq: int = 0
+    now: Annotated[str, Meta(max_length=64)] = ""
+    now_seq: int = 0
 
     @property
     def subject(self) -> Subject:

@@ -1,5 +1,6 @@
 """Compares the machines' reports with what the cluster has signed, and finds what needs attention."""
 
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal
 
@@ -11,7 +12,7 @@ from megalfs.engine.protocol.health import Kept
 from megalfs.engine.protocol.names import SignedName, owner_command
 from megalfs.engine.protocol.orders import Machine, OrderBook
 from megalfs.fleet.core.machines import SILENT_S, STOPPED, MachineState, SeenMachine
-from megalfs.keep.core.keep import without_channel
+from megalfs.keep.core.keep import typed_name, without_channel
 from megalfs.keep.core.ordered import ordered_names
 
 DISK_SHARE_MAX = 0.95
@@ -143,9 +144,22 @@ def findings(seen: list[SeenMachine]) -> list[FleetFinding]:
             for kept in state.kept
             if kept.why
         ]
+        found += _failed_servers(state)
         if state.kept and disk.total and disk.free < (1 - DISK_SHARE_MAX) * disk.total:
             found.append(FleetFinding("slow", state.name, "", f"the disk of {disk.path} is nearly full"))
     return sorted([*found, *_slow(seen)], key=lambda each: each.level)
+
+
+def _failed_servers(state: MachineState) -> list[FleetFinding]:
+    found = []
+    for kept in state.kept:
+        for server in kept.servers:
+            if server.state == "failed":
+                text = f"its server has failed with the version {server.version}: {server.why}"
+                command = f"megalfs drop --as run {shlex.quote(typed_name(kept.name))}"
+                hint = f"publish another one; or after a repair, type there: {command}"
+                found.append(FleetFinding("bad", state.name, kept.name, text, hint))
+    return found
 
 
 def _needs_operator(kept: Kept) -> bool:

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct, field, msgpack
 from msgspec.structs import replace
 
 from megalfs.engine.protocol.endpoints import network_of
-from megalfs.engine.protocol.health import Disk, Kept, Trouble
+from megalfs.engine.protocol.health import Disk, Kept, ServerReport, Trouble
 from megalfs.keep.core.keep import HUB_NAMES
 from megalfs.redact import PATH, without_paths
 from megalfs.syntax.node_key import KEY_BYTES, NodeKey
@@ -78,7 +78,7 @@ class MachineState(Struct, frozen=True, kw_only=True):
         """Cuts the report to a tracker's limit of names, preferring names that need attention."""
         if len(self.kept) <= min(NAMES_MAX, count_fitting(self.kept)):
             return self
-        kept = sorted(self.kept, key=lambda each: (each.state == "ready", not each.why))
+        kept = sorted(self.kept, key=lambda each: (each.state == "ready", not each.why, not each.servers))
         count = count_fitting(kept[:NAMES_MAX])
         return replace(self, kept=tuple(kept[:count]), left=len(kept) - count)
 
@@ -103,6 +103,8 @@ class MachineState(Struct, frozen=True, kw_only=True):
         worst = min(hidden, key=lambda each: (each.state != "failed", each.state == "ready", not each.why))
         why = worst.why if worst.why in {"", STOPPED} else _PROBLEM
         entry = Kept(name=PRIVATE, path="", state=worst.state, why=why, code=worst.code, hook=worst.hook)
+        if any(server.state == "failed" for each in hidden for server in each.servers):
+            entry = replace(entry, servers=(ServerReport("", "failed", why=_PROBLEM),))
         troubles = [
             Trouble(_PROBLEM, is_bad=each.is_bad) if any(name in each.text for name in private) else each
             for each in self.troubles
@@ -280,4 +282,5 @@ def _chars_of(state: MachineState) -> int:
         len(each.name) + len(each.key) + len(each.path) + len(each.why) + len("".join(each.signers))
         for each in state.kept
     )
-    return kept + len(state.disk.path)
+    servers = sum(len(server.version) + len(server.why) for each in state.kept for server in each.servers)
+    return kept + servers + len(state.disk.path)

@@ -1,12 +1,13 @@
 """Decides from the fleet's report whether a roll-out may go on from a channel to all machines."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from msgspec import Struct, field
 
 from megalfs.errors import NotFoundError, TemporaryError
 from megalfs.fleet.core.machines import SILENT_S
+from megalfs.keep.core.serving import COUNTS_S
 
 PATIENCE_S = 60.0  # for transient failures: a restart, a lost peer, or a report about the previous version
 
@@ -16,7 +17,7 @@ class Rollout(Struct):
 
     Attributes:
         version: the first digits of its oid, as `Kept.version`.
-        done: machines on which the version is whole and `keep_hook` has succeeded.
+        done: machines on which the version is whole, `keep_hook` has succeeded, and every server counts.
         waiting, failed: the other machines, each as "NAME: reason".
     """
 
@@ -33,7 +34,8 @@ class Rollout(Struct):
         before, self._failing_since = self._failing_since, {}
         for node in fleet["nodes"]:
             for kept in node["kept"]:
-                if kept["name"] != self.channel or not kept.get("follows", True):
+                # A machine whose `run` has ended after a failure may follow nothing any more.
+                if kept["name"] != self.channel or not (kept.get("follows", True) or self._failure(kept)):
                     continue
                 name = node["name"]
                 reason, patience_s = self._obstacle(kept, node["seen"])
@@ -49,9 +51,9 @@ class Rollout(Struct):
         """Returns why a machine is not done, and how many seconds that may last (None: without limit)."""
         if seen_s >= SILENT_S:
             return f"no report for {seen_s / 60:.0f} min", 0.0
-        if kept["state"] == "ready" and not kept.get("version"):
-            return "this machine or the tracker runs a megalfs without roll-outs", 0.0
-        is_current = kept.get("version") == self.version
+        if why := self._failure(kept):
+            return f"its server has failed: {why}", 0.0
+        is_current = kept["version"] == self.version
         if kept["state"] == "failed":
             is_final = is_current and kept["code"] not in {
                 0,
@@ -63,4 +65,28 @@ class Rollout(Struct):
             return kept["why"] or "the version has not arrived yet", None
         if kept["hook"] == "failed":
             return kept["why"], 0.0
-        return "keep_hook is running" if kept["hook"] else "", None
+        return "keep_hook is running" if kept["hook"] else self._unfinished(kept.get("servers", ())), None
+
+    def _failure(self, kept: Mapping[str, Any]) -> str:
+        """Why a server has failed with the version. That does not count once the version is published again."""
+        if kept.get("follows", True) and kept["state"] == "fetching" and not kept.get("waited"):
+            return ""
+        failed = (
+            each
+            for each in kept.get("servers", ())
+            if each["state"] == "failed" and each["version"] == self.version
+        )
+        return next((each["why"] for each in failed), "")
+
+    def _unfinished(self, servers: Iterable[Mapping[str, Any]]) -> str:
+        """What a machine's servers still have to do."""
+        for server in servers:
+            if server["state"] == "failed":
+                continue
+            if server["version"] != self.version:
+                return "its server has not started the version yet"
+            if server["state"] == "starting":
+                return "its server is not ready yet"
+            if not server["counts"]:
+                return f"its server has no --ready, and has run for less than {COUNTS_S / 60:.0f} min"
+        return ""

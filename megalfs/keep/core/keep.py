@@ -11,6 +11,7 @@ or digits are *fixed*: such a name has only its own path.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from megalfs.errors import UsageError
 from megalfs.hub.core.pages import target_of_page
 from megalfs.hub.core.quants import without_tag
 from megalfs.hub.core.values import HfRepo
+from megalfs.keep.core.serving import ServerState
 
 VERSIONS = ".versions"  # holds the versions; it is in the directory of models, beside the links to them
 ID_DIGITS = 12
@@ -92,6 +94,8 @@ class Subscription(Struct, frozen=True, kw_only=True):
         job: a tracker chooses the version for this id. `is_alone` says that none has answered.
         is_former: it holds a version of a cluster that this machine has left. No other machine hears its name.
         stands_for: the main name, if the job has got its version in place of the channel's.
+        serving: the state of the server that has this lease.
+        listed_in: where a subscription comes from that no command has made.
     """
 
     name: str
@@ -104,6 +108,8 @@ class Subscription(Struct, frozen=True, kw_only=True):
     is_alone: bool = False
     is_former: bool = False
     stands_for: str = ""
+    serving: ServerState | None = None
+    listed_in: Literal["", "settings", "orders"] = ""
 
     @property
     def location(self) -> Location:
@@ -114,6 +120,10 @@ class Subscription(Struct, frozen=True, kw_only=True):
     def has_path(self) -> bool:
         """Whether its users load from the name's path. All others get the path of a version."""
         return not (self.who or self.follows)
+
+    def has_expired(self, now: float) -> bool:
+        """`now` is in seconds since 1970."""
+        return self.until is not None and now >= self.until
 
 
 class Version(Struct, frozen=True, kw_only=True):
@@ -152,6 +162,21 @@ class Version(Struct, frozen=True, kw_only=True):
         return f"{self.directory}/{VERSIONS}/{self.name}/{self.oid[:ID_DIGITS]}"
 
 
+class VersionFate(Struct, frozen=True):
+    """What happens to a version, and why.
+
+    Attributes:
+        action: a `spare` version is removed only when space is needed.
+        remedy: what frees a version that stays.
+        until: when the reason ends by itself, in seconds since 1970.
+    """
+
+    action: Literal["keep", "spare", "drop"]
+    why: str
+    remedy: str = ""
+    until: float | None = None
+
+
 class Plan(Struct, frozen=True):
     """The actions that `decide` chose.
 
@@ -160,28 +185,35 @@ class Plan(Struct, frozen=True):
         links: the version that each name must link to; None removes the name.
         drop: versions to remove now, unless a program has them open.
         spare: versions to remove in this order when space is needed.
+        fates: of all versions.
     """
 
     fetch: tuple[Version, ...]
     links: Mapping[Location, Version | None]
     drop: tuple[Version, ...]
     spare: tuple[Version, ...]
+    fates: Mapping[Version, VersionFate]
 
 
 def settle(
-    subscriptions: Iterable[Subscription], newest: Mapping[str, SignedName], *, now: float
+    subscriptions: Iterable[Subscription],
+    newest: Mapping[str, SignedName],
+    *,
+    now: float,
+    locked: Collection[str] = (),
 ) -> list[Subscription]:
-    """Drops expired subscriptions, and pins each unpinned named subscriber without a job's id to the newest version."""
-    return [
-        replace(subscription, oid=str(newest[subscription.name].record.oid))
-        if subscription.who
-        and subscription.oid is None
-        and not subscription.job
-        and subscription.name in newest
-        else subscription
-        for subscription in subscriptions
-        if subscription.until is None or now < subscription.until
-    ]
+    """Drops expired subscriptions, and pins each unpinned named subscriber without a job's id to the newest version.
+
+    Args:
+        locked: the subscribers whose programs still run. They do not expire.
+    """
+    settled = []
+    for each in subscriptions:
+        if each.has_expired(now) and each.who not in locked:
+            continue
+        needs_pin = each.who and each.oid is None and not each.job and each.name in newest
+        settled.append(replace(each, oid=str(newest[each.name].record.oid)) if needs_pin else each)
+    return settled
 
 
 def version_of(location: Location, record: NameRecord, key: str) -> Version:
@@ -260,6 +292,7 @@ def decide(
     withdrawn: Collection[str] = (),
     former: Collection[Location] = (),
     fixed: Collection[str] = (),
+    served: Collection[str] = (),
 ) -> Plan:
     """Makes a plan from the results of `settle` and `with_newest`.
 
@@ -273,67 +306,155 @@ def decide(
         withdrawn: names that stay on their complete local version.
         former: the names in an earlier `keep_dir`. They may have the only copy until the new one is complete.
         fixed: the names that are no channels.
+        served: the paths of the versions that servers run, or may fall back to.
     """
-    fetch: list[Version] = []
-    links: dict[Location, Version | None] = {}
-    drop: list[Version] = []
-    spare: list[Version] = []
     all_subscribed, all_here = by_location(subscriptions), by_location(versions)
     followed = {_main_location(each.location) for each in subscriptions if not each.who}
-    for location in all_subscribed | all_here:
-        subscribed = all_subscribed.get(location, [])
-        here = sorted(all_here.get(location, []), key=lambda each: each.seq, reverse=True)
-        wanted = {subscription.oid for subscription in subscribed if subscription.who}
-        follows = any(not subscription.who for subscription in subscribed)
-        arrived = [each for each in here if each.is_whole or each.is_damaged]
-        newer = here[: here.index(arrived[0])] if arrived else here
-        coming = [each for each in newer if finishing and each.path in finishing][:1] or newer[:1]
-        goes_on = follows and location[1] not in withdrawn
-        if follows:
-            wanted.update(each.oid for each in arrived[:1] + (coming if goes_on else []))
-        # While the newest version arrives, the name links to the one before. Earlier ones may have been rolled back.
-        usable = arrived[:1] if follows else [each for each in here if each.oid in wanted]
-        target = next((each for each in usable if each.is_whole), None)
-        links[location] = target
-        fetch += [each for each in here if each.oid in wanted and not each.is_whole]
-        is_complete = not any(each.oid in wanted and not each.is_whole for each in here)
-        earlier_left = earlier_max if subscribed else 0
-        graced = _graced(here, now=now, grace_s=grace_s, is_limited=grace_s is None and not earlier_max)
-        for each in here:
-            if each.oid in wanted or each is target or (goes_on and each is here[0]):
-                continue
-            is_recent = each in graced and (each.left_at or 0.0) > freed_at
-            if each.is_whole and earlier_left:
-                earlier_left -= 1
-                is_recent = True
-            # An incomplete older version helps to fetch the newest, whose files are mostly the same.
-            is_skipped = follows and each.left_at is None and not (each in newer and each.seq < coming[0].seq)
-            is_useful = is_recent if each.is_whole else not (is_complete or is_skipped)
-            (spare if is_useful and (subscribed or _main_location(location) in followed) else drop).append(
-                each
-            )
+    stocks = {
+        location: _Stock(all_subscribed.get(location, []), all_here.get(location, []), finishing, withdrawn)
+        for location in all_subscribed | all_here
+    }
+    links = {location: stock.target for location, stock in stocks.items()}
     links |= _main_links(subscriptions, versions, links, fixed)
+    linked = set(links.values())
     missing = {location[1] for location in all_subscribed if links[location] is None}
-    moved = {at for at in former if at not in all_subscribed and at[1] in missing}
-    return _without_needed(Plan(tuple(fetch), links, tuple(drop), tuple(spare)), moved)
+    fates: dict[Version, VersionFate] = {}
+    for location, stock in stocks.items():
+        graced = stock.graced(now=now, grace_s=grace_s, is_limited=grace_s is None and not earlier_max)
+        graced = {version: until for version, until in graced.items() if (version.left_at or 0.0) > freed_at}
+        is_moving = location in former and not stock.subscribed and location[1] in missing
+        is_in_use = bool(stock.subscribed) or _main_location(location) in followed
+        earlier = stock.replaced()[:earlier_max] if stock.subscribed else []
+        for version in stock.here:
+            fate = _why_needed(version, stock, linked, served)
+            if fate is None and is_moving and version.is_whole:
+                fate = VersionFate(
+                    "spare", "it may be the only copy", "it goes when the new keep_dir has the name"
+                )
+            fates[version] = fate or _fate_of_unneeded(version, stock, earlier, graced, is_in_use=is_in_use)
+    spare = [version for version, fate in fates.items() if fate.action == "spare"]
+    return Plan(
+        fetch=tuple(version for stock in stocks.values() for version in stock.lacking),
+        links=links,
+        drop=tuple(version for version, fate in fates.items() if fate.action == "drop"),
+        spare=tuple(sorted(spare, key=lambda each: (each.is_whole, each.left_at or 0.0))),
+        fates=fates,
+    )
 
 
-def _without_needed(plan: Plan, moved: Collection[Location]) -> Plan:
-    """Removes no linked version. Whole versions at the `moved` locations go only when space is needed."""
-    linked, drop, spare = set(plan.links.values()), list(plan.drop), list(plan.spare)
-    spare += [each for each in drop if each.is_whole and each.location in moved]
-    drop = [each for each in drop if not (each.is_whole and each.location in moved)]
-    spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))
-    drop, spare = ([each for each in found if each not in linked] for found in (drop, spare))
-    return replace(plan, drop=tuple(drop), spare=tuple(spare))
+_FOLLOWED = {
+    "settings": VersionFate(
+        "keep", "the setting keep lists it", "take it out there, and type: megalfs node reload"
+    ),
+    "orders": VersionFate("keep", "an operator's order keeps it", "megalfs drop NAME --on PATTERN frees it"),
+    "": VersionFate("keep", "it is subscribed to", "megalfs drop NAME frees it"),
+}
 
 
-def _graced(here: Iterable[Version], *, now: float, grace_s: float | None, is_limited: bool) -> list[Version]:
-    """The versions that a name has left so recently that a program may still be loading them."""
-    since = now - (GRACE_S if grace_s is None else grace_s)
-    recent = [each for each in here if each.is_whole and each.left_at is not None and each.left_at > since]
-    recent.sort(key=lambda each: each.left_at or 0.0, reverse=True)
-    return recent[:GRACED_MAX] if is_limited else recent
+class _Stock:
+    """The subscriptions and the versions at one location.
+
+    Attributes:
+        here: the versions, newest first.
+        target: the version that the name links to.
+        lacking: the versions to fetch.
+    """
+
+    def __init__(
+        self,
+        subscribed: Sequence[Subscription],
+        versions: Sequence[Version],
+        finishing: Collection[str],
+        withdrawn: Collection[str],
+    ) -> None:
+        self.subscribed = subscribed
+        self.here = here = sorted(versions, key=lambda each: each.seq, reverse=True)
+        self._follower = next((each for each in subscribed if not each.who), None)
+        self._pins = {each.oid: each.who for each in reversed(subscribed) if each.who}
+        arrived = [each for each in here if each.is_whole or each.is_damaged]
+        self._newer = here[: here.index(arrived[0])] if arrived else here
+        self._coming = [each for each in self._newer if finishing and each.path in finishing][
+            :1
+        ] or self._newer[:1]
+        self._followed: list[Version] = []
+        wanted = [each for each in here if each.oid in self._pins]
+        usable = wanted
+        if self._follower is not None:
+            # While the newest version arrives, the name links to the one before. Earlier ones may be rolled back.
+            usable = arrived[:1]
+            wanted, self._followed = wanted + usable, usable
+            if self._follower.name not in withdrawn:
+                wanted, self._followed = wanted + self._coming, usable + self._coming + here[:1]
+        self.target = next((each for each in usable if each.is_whole), None)
+        self.lacking = [each for each in here if not each.is_whole and each in wanted]
+
+    def need_for(self, version: Version) -> VersionFate | None:
+        """Why a subscription needs a version. None if none does."""
+        if self._follower is not None and version in self._followed:
+            return _FOLLOWED[self._follower.listed_in]
+        if (who := self._pins.get(version.oid)) is not None:
+            return VersionFate("keep", f"{who} has pinned it", f"megalfs drop --as {who} frees it")
+        return None
+
+    def replaced(self) -> list[Version]:
+        """The whole versions that no subscription needs, newest first."""
+        return [each for each in self.here if each.is_whole and self.need_for(each) is None]
+
+    def graced(self, *, now: float, grace_s: float | None, is_limited: bool) -> dict[Version, float]:
+        """The versions that a name has left so recently that a program may still be loading them, and until when."""
+        lasts_s = GRACE_S if grace_s is None else grace_s
+        ends = [
+            (each, each.left_at + lasts_s) for each in self.here if each.is_whole and each.left_at is not None
+        ]
+        recent = sorted((each for each in ends if now < each[1]), key=lambda each: each[1], reverse=True)
+        return dict(recent[:GRACED_MAX] if is_limited else recent)
+
+    def helps_to_fetch(self, version: Version) -> bool:
+        """Whether an incomplete version may have files of one that is being fetched. A skipped one has none."""
+        if not self.lacking:
+            return False
+        if self._follower is None or version.left_at is not None:
+            return True
+        return version in self._newer and version.seq < self._coming[0].seq
+
+
+def _why_needed(
+    version: Version, stock: _Stock, linked: Collection[Version | None], served: Collection[str]
+) -> VersionFate | None:
+    if (fate := stock.need_for(version)) is not None:
+        return fate
+    if version.path in served:
+        return VersionFate(
+            "keep", "a server runs it, or may fall back to it", "megalfs drop --as run frees it afterwards"
+        )
+    if version in linked:
+        return VersionFate(
+            "keep", "the path of its name leads to it", "it goes when the next version is here"
+        )
+    return None
+
+
+def _fate_of_unneeded(
+    version: Version,
+    stock: _Stock,
+    earlier: Collection[Version],
+    graced: Mapping[Version, float],
+    *,
+    is_in_use: bool,
+) -> VersionFate:
+    if not is_in_use:
+        return VersionFate("drop", "nothing subscribes to its name")
+    if version in earlier:
+        return VersionFate("spare", "keep_versions asks for it", "lower that setting to free it")
+    if version in graced:
+        return VersionFate(
+            "spare", "a program may load it", "megalfs gc --replaced frees it", until=graced[version]
+        )
+    if version.is_whole:
+        return VersionFate("drop", "a newer version has replaced it")
+    if stock.helps_to_fetch(version):
+        return VersionFate("spare", "its files help to fetch the newest version", "it goes when that is here")
+    return VersionFate("drop", "no fetch needs its files")
 
 
 def _main_links(

@@ -5,14 +5,13 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from megalfs.engine.protocol.health import Kept
+from megalfs.keep.core.serving import ServerFailure, ServerState
 
 FOLLOW_PATH = "/v1/local/follow"
 BEHIND_PATH = "/v1/local/behind"
 LEASE_S = 120.0
-LAST_RUN, LAST_RUN_S = (
-    "run",
-    7 * 86400,
-)  # the subscriber that keeps a version for the next `run`, and for how long
+LAST_RUN = "run"  # the subscriber that keeps a version for the next `run`
+LAST_RUN_S = 7 * 86400
 
 
 def is_of_run(who: str) -> bool:
@@ -39,6 +38,8 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
         job: the pin goes to this job's version.
         follows: the node fetches newer versions meanwhile.
         stays: the version outlasts the lease, so that the next start needs no source.
+        is_locked: this is the last request. The lease lasts as long as the program's lock.
+        serving, failure: only from a server. It reports each failure once.
     """
 
     name: str
@@ -51,6 +52,9 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
     job: Annotated[str, Meta(max_length=255)] = ""
     follows: bool = True
     stays: bool = False
+    is_locked: bool = False
+    serving: ServerState | None = None
+    failure: ServerFailure | None = None
 
 
 class FollowAnswer(Struct, frozen=True):
@@ -60,6 +64,8 @@ class FollowAnswer(Struct, frozen=True):
         path: "" unless the pin has moved.
         sources: the node's peers, trackers and trusted keys, with its own addresses and key.
         step: of the version at `path`.
+        remembered: the last state of a server of this name.
+        is_retry: a server has failed with the version at `path`, but no other is here.
     """
 
     pinned: str
@@ -69,3 +75,5 @@ class FollowAnswer(Struct, frozen=True):
     is_withdrawn: bool
     sources: list[str]
     step: int | None = None
+    remembered: ServerState = ServerState()
+    is_retry: bool = False

@@ -51,6 +51,10 @@ class Loading:
             self._opened_at = now
         self._opened[path] = now
 
+    def missed(self, now: float) -> None:
+        """Nobody has watched until now, so a load may be between two files."""
+        self._opened_at = now
+
     def closed(self, path: str, now: float) -> None:
         """Any process has closed a file."""
         self.held[path] = max(0, self.held[path] - 1)
@@ -70,7 +74,11 @@ class Loading:
         """Why a load may go on after a long pause; "" if it seems complete."""
         read = self.weights & self._opened.keys()
         if self.weights and not read:
-            return "has opened only its small files"
+            return (
+                "has opened only its small files"
+                if self._opened
+                else "may have begun before the node's start"
+            )
         suffixes = {splitext(each)[1] for each in read}
         if unread := sum(splitext(each)[1] in suffixes for each in self.weights - read):
             return f"has opened {len(read)} of its {len(read) + unread} weight files"

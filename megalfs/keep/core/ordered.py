@@ -72,6 +72,19 @@ def after_leaving(
     ]
 
 
+def is_ordered_now(orders: Iterable[Order], machine: Machine, version: Version) -> bool:
+    """Whether an order with `--now` lets a path move to a version at once. A later record of that version must wait."""
+    return any(
+        each.verb == KEEP
+        and each.now
+        and version.oid.startswith(each.now)
+        and version.seq <= (each.now_seq or version.seq)
+        and without_channel(each.name) == without_channel(version.name)
+        and machine.matches(each.pattern)
+        for each in orders
+    )
+
+
 def last_gc(orders: Iterable[Order], machine: Machine) -> int:
     """The `seq` of the newest order to free a machine's replaced versions; 0 without one."""
     return max((each.seq for each in orders if each.verb == GC and machine.matches(each.pattern)), default=0)

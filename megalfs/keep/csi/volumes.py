@@ -77,7 +77,7 @@ class Volumes:
             self._ask(who, [name], for_s=self._grace_s)
             raise
         if kept.stands_for:
-            log.warning("%s is not published, and stands for %s", kept.name, kept.stands_for)
+            log.warning("%s is withdrawn, and stands for %s", kept.name, kept.stands_for)
         log.info("mounted %s for the namespace %s", kept.path, attributes[NAMESPACE])
 
     def unpublish(self, volume: str, target: Path) -> None:

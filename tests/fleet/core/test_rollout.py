@@ -58,6 +58,10 @@ def test_the_fleet_expects_the_main_version_after_a_channel_is_withdrawn() -> No
     assert [each.state.kept[0].state for each in shown] == ["ready", "fetching"]
 
 
+def server(version: str, state: str, *, counts: bool = False) -> dict[str, Any]:
+    return {"version": version, "state": state, "counts": counts, "why": "it exited with 1"}
+
+
 @pytest.mark.parametrize(
     ("report", "at_once", "later"),
     [
@@ -71,7 +75,15 @@ def test_the_fleet_expects_the_main_version_after_a_channel_is_withdrawn() -> No
         ({"state": "failed", "why": "no peer", "code": 5}, "waiting", "failed"),
         ({"state": "failed", "why": STOPPED}, "waiting", "failed"),
         ({"seen": 600}, "failed", "failed"),
-        ({"version": ""}, "failed", "failed"),
+        ({"servers": [server("new", "ready", counts=True)] * 2}, "done", "done"),
+        ({"servers": [server("new", "running", counts=True), server("old", "failed")]}, "done", "done"),
+        ({"servers": [server("new", "ready", counts=True), server("new", "starting")]}, "waiting", "waiting"),
+        ({"servers": [server("new", "running")]}, "waiting", "waiting"),
+        ({"servers": [server("old", "ready", counts=True)]}, "waiting", "waiting"),
+        ({"servers": [server("new", "failed"), server("old", "ready", counts=True)]}, "failed", "failed"),
+        ({"servers": [server("new", "failed")], "follows": False, "version": "old"}, "failed", "failed"),
+        ({"servers": [server("new", "failed")], "state": "fetching", "waited": 3}, "failed", "failed"),
+        ({"servers": [server("new", "failed")], "state": "fetching"}, "waiting", "waiting"),
     ],
 )
 def test_each_report_of_a_machine(report: dict[str, Any], at_once: str, later: str) -> None:

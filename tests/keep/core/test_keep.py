@@ -1,11 +1,14 @@
 """The actions that follow from subscriptions and versions, on a virtual clock."""
 
 import pytest
+from msgspec.structs import replace
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.names import NameRecord, SignedName
+from megalfs.engine.protocol.orders import KEEP, Machine, Order
 from megalfs.errors import UsageError
 from megalfs.keep.core.keep import Subscription, Version, decide, parse_kept_name, with_newest
+from megalfs.keep.core.ordered import is_ordered_now
 from megalfs.syntax.node_key import NodeKey
 
 HOUR = 3600.0
@@ -90,6 +93,32 @@ def test_versions_that_overtake_a_running_fetch_wait_or_are_skipped() -> None:
     assert not decide(
         subscriptions, here, now=0, grace_s=None, finishing={running.path}, withdrawn={"m"}
     ).fetch
+
+
+def test_each_version_has_its_reason() -> None:
+    here = [*(version(seq, left_at=seq) for seq in (1, 2, 3, 4, 5)), version(6), version(7, is_whole=False)]
+    subscriptions = [
+        Subscription(name="m", directory="/models", listed_in="orders"),
+        Subscription(name="m", directory="/models", who="job", oid="2" * 64),
+    ]
+    found = decide(subscriptions, here, now=10, grace_s=None, served={here[0].path})
+    assert [(found.fates[each].action, found.fates[each].why) for each in here] == [
+        ("keep", "a server runs it, or may fall back to it"),
+        ("keep", "job has pinned it"),
+        ("drop", "a newer version has replaced it"),
+        *[("spare", "a program may load it")] * 2,
+        *[("keep", "an operator's order keeps it")] * 2,
+    ]
+    assert found.fates[here[4]].until == 5 + HOUR
+
+
+def test_an_order_hurries_only_the_record_that_it_was_signed_for() -> None:
+    orders = [Order(KEEP, "m", "gpu*", now="2" * 64, now_seq=2)]
+    assert is_ordered_now(orders, Machine("gpu1"), version(2))
+    assert is_ordered_now(orders, Machine("gpu1"), version(2, name="m@canary"))
+    assert not is_ordered_now(orders, Machine("cpu1"), version(2))
+    for other in (version(1), version(3), version(2, name="n"), replace(version(2), seq=4)):
+        assert not is_ordered_now(orders, Machine("gpu1"), other)
 
 
 @pytest.mark.parametrize("name", [".versions", "a/.b", "../a", "/a", ""])

@@ -4,6 +4,7 @@ This module writes the Prometheus text format (version 0.0.4) itself, since a do
 """
 
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
@@ -165,6 +166,16 @@ def _keeping(node: PeerNode) -> Iterator[Metric]:
     yield Metric("repairs_total", "counter", "Damaged files that were replaced.", (({}, repairs),))
     failed = sum(each.hook == "failed" for each in found.kept)
     yield Metric("keep_hooks_failed", "gauge", "Kept names whose keep_hook has failed.", (({}, failed),))
+    servers = Counter((kept.name, each.version, each.state) for kept in found.kept for each in kept.servers)
+    yield Metric(
+        "servers",
+        "gauge",
+        "Programs of run --restart, by version and state: starting, running, ready or failed.",
+        tuple(
+            ({"name": name, "version": version, "state": state}, count)
+            for (name, version, state), count in servers.items()
+        ),
+    )
     yield Metric(
         "keep_missing_bytes",
         "gauge",
