@@ -52,7 +52,11 @@ def private_hub(directory: Path) -> Iterator[PrivateHub]:
         upstream = stack.enter_context(StandInHub().running())
         upstream.add("other/model", {"config.json": b"{}"})
         ann, bob = (
-            stack.enter_context(closing(Megalfs(directory / name, environ={"MEGALFS_HUB_UPSTREAM": url})))
+            stack.enter_context(
+                closing(
+                    Megalfs(directory / name, environ={"MEGALFS_HUB_UPSTREAM": url, "MEGALFS_HOST": name})
+                )
+            )
             for name, url in (("ann", upstream.url), ("bob", ""))
         )
         ann.ok("auth", "new-cluster", "secret")

@@ -1,8 +1,8 @@
-"""What `ls`, `versions`, `fleet`, `pin`, `gc` and `unpublish` do and say about checkpoints."""
+"""What `ls`, `versions`, `fleet`, `pin`, `gc` and `unpublish` do and say about stored versions."""
 
 import os
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -17,11 +17,12 @@ if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.writing.gc import GcReport
 
-CHECKPOINT_HEADS = ("CHECKPOINT", "VERSION", "STEP", "SIZE", "SAVED", "COPIES")
+CHECKPOINT_HEADS = ("STORED", "VERSION", "STEP", "SIZE", "SAVED", "COPIES")
+STORING_S_MAX = 7 * 86400.0  # the node gives up when the copies make no progress
 
 
 def cluster_checkpoints(context: Context, names: Collection[str] = ()) -> list[dict[str, Any]]:
-    """The versions of some checkpoints or of all, newest first for each name. Empty without a cluster to ask."""
+    """The stored versions of some names or of all, newest first for each name. Empty without a node to ask."""
     from megalfs.cli.cluster_calls import ask_cluster
 
     async def work(node: PeerNode) -> dict[str, Any]:
@@ -29,29 +30,56 @@ def cluster_checkpoints(context: Context, names: Collection[str] = ()) -> list[d
 
         return await all_counted(node, names)
 
-    with suppress(MegalfsError):
-        if context.settings().cluster_secret:
+    with suppress(MegalfsError):  # no node runs
+        if context.settings().cluster_secret or _has_stored(context):
             return list(
                 ask_cluster(context, "/v1/local/checkpoints", {"names": list(names)}, work)["checkpoints"]
             )
     return []
 
 
+def _has_stored(context: Context) -> bool:
+    from megalfs.stored.saves import Saves
+
+    with context.store(create=False) as store:
+        return bool(Saves(store, context.settings()).books())
+
+
+def ask_holders(
+    context: Context,
+    path: str,
+    body: dict[str, object],
+    work: Callable[[PeerNode], Awaitable[dict[str, Any]]],
+) -> dict[str, Any]:
+    """As `ask_cluster`, for work that may copy a model."""
+    from megalfs.cli.cluster_calls import as_member, asks_by_itself, find_node
+
+    if asks_by_itself(context):
+        return as_member(context, work)
+    return find_node(context)(path, timeout_s=STORING_S_MAX, body=body)
+
+
 def checkpoint_warnings(versions: Sequence[dict[str, Any]]) -> list[str]:
-    """A line for each machine that cannot take its share of a run's next save."""
-    return [
-        f"{machine}  {each['name']}: its disk or keep_quota has no room for the next save; megalfs gc, there"
-        for each in versions
-        if each["current"]
-        for machine in each["cramped"]
-    ]
+    """A line for each machine that cannot take its share of a run's next save, and for each upload that lost a race."""
+    lines = []
+    for each in versions:
+        name, digits = each["name"], each["oid"][:12]
+        if each["current"]:
+            text = "its disk or keep_quota has no room for the next save; megalfs gc, there"
+            lines += [f"{machine}  {name}: {text}" for machine in each["cramped"]]
+        if each["raced"]:
+            lines.append(
+                f"{each['by']}  {name}: the commit {digits} raced with another, which has replaced it; both stay;"
+                f" megalfs pin or prune {name}@{digits} ends this warning"
+            )
+    return lines
 
 
 def is_checkpoint(context: Context, store: Store, target: str) -> bool:
     """Whether this machine holds saves of a name."""
     from megalfs.stored.saves import Saves
 
-    with suppress(MegalfsError, UnicodeError):
+    with suppress(MegalfsError, UnicodeError):  # a TARGET may be any text
         return bool(Saves(store, context.settings()).ids(target))
     return False
 
@@ -61,16 +89,19 @@ def checkpoint_facts(context: Context, target: str) -> dict[str, object]:
     from megalfs.cli.version_lookup import version_meant
     from megalfs.engine.protocol.names import main_name
 
-    versions = [] if os.path.lexists(target) else cluster_checkpoints(context, {main_name(target)})
-    if not versions:
+    if os.path.lexists(target) or not context.settings().cluster_secret:
+        return {}
+    if not (versions := cluster_checkpoints(context, {main_name(target)})):
         return {}
     oid = version_meant(context, target)["oid"]
     if (found := next((each for each in versions if each["oid"] == oid), None)) is None:
+        if all(each["upload"] for each in versions):  # this version may lie in place
+            return {}
         raise NotFoundError(f"no machine that answers has the version {oid[:12]} of '{versions[0]['name']}'")
     size, is_json = found["size"], context.ui.is_json
     return {
         "oid": oid,
-        "kind": "checkpoint",
+        "kind": "stored" if found["upload"] else "checkpoint",
         "names": [found["name"]],
         **({} if found["step"] is None else {"step": found["step"]}),
         "size": size if is_json else f"{size} ({size_text(size)})",
@@ -81,7 +112,7 @@ def checkpoint_facts(context: Context, target: str) -> dict[str, object]:
 
 
 def pin_checkpoints(context: Context, targets: Sequence[str], *, is_pinned: bool) -> list[str]:
-    """Pins or unpins the TARGETs that are versions of checkpoints. Returns those that mean files of this machine."""
+    """Pins or unpins the TARGETs that are versions of names. Returns those that mean files of this machine."""
     from megalfs.engine.protocol.revisions import split_revision
 
     versions, others = cluster_checkpoints(context), []
@@ -91,39 +122,105 @@ def pin_checkpoints(context: Context, targets: Sequence[str], *, is_pinned: bool
             name, revision = by_digits[0]["name"], target
         elif any(each["name"] == target for each in versions):
             name, revision = target, ""
-        if all(each["name"] != name for each in versions) or (by_digits and os.path.lexists(target)):
+        is_stored = any(each["name"] == name for each in versions)
+        if (by_digits or not is_stored) and os.path.lexists(target):
             others.append(target)
-            continue
-        answer = _pin(context, name, revision, is_pinned=is_pinned)
-        step = "" if answer["step"] is None else f", step {answer['step']},"
-        if context.ui.is_json:
-            context.ui.record(answer)
-        shown = f"{name}@{answer['oid'][:12]}{step}"
-        pins = [each["oid"] for each in versions if each["name"] == name and each["pinned"]]
-        if is_pinned or _unpin_here(context, answer["oid"]) or answer["oid"] in pins:
-            text = f"{'pinned' if is_pinned else 'unpinned'} {shown} on all its machines"
+        elif is_stored or (is_pinned and _is_directory_version(context, target)):
+            pins = [each["oid"] for each in versions if each["name"] == name and each["pinned"]]
+            _pin(context, name, revision, pins, is_pinned=is_pinned)
         else:
-            pinned = list_text([f"{name}@{oid[:12]}" for oid in pins])
-            text = f"{shown} has no pin{f'; pinned: {pinned}' if pins else ''}"
-        context.ui.note(escape_for_terminal(text))
+            others.append(target)
     return others
 
 
-def _pin(context: Context, name: str, revision: str, *, is_pinned: bool) -> dict[str, Any]:
+def _is_directory_version(context: Context, target: str) -> bool:
+    """Whether a TARGET is `NAME@REV` of a directory."""
+    from megalfs.cli.version_lookup import version_meant
+    from megalfs.engine.protocol.names import main_name
+
+    if main_name(target) == target or ":" in target or target.startswith(("/", ".")):
+        return False
+    return bool(version_meant(context, target)["kind"] == "tree")
+
+
+def _pin(context: Context, name: str, revision: str, pins: Sequence[str], *, is_pinned: bool) -> None:
     from msgspec import to_builtins
 
-    from megalfs.cli.cluster_calls import ask_cluster
-    from megalfs.stored.counting import PIN_PATH, WantedPin, pin
+    from megalfs.stored.pinning import PIN_PATH, WantedPin, pin
 
-    wanted = WantedPin(name, revision, is_pinned)
-    return ask_cluster(context, PIN_PATH, to_builtins(wanted), lambda node: pin(node, wanted))
+    wanted, ui = WantedPin(name, revision, is_pinned), context.ui
+    answer = ask_holders(context, PIN_PATH, to_builtins(wanted), lambda node: pin(node, wanted))
+    digits = f"{name}@{answer['oid'][:12]}"
+    if is_pinned and answer["bucket"]:
+        from megalfs.cli.version_lookup import version_meant
+
+        bring_back(context, name, version_meant(context, digits))
+    if ui.is_json:
+        ui.record({key: answer[key] for key in ("name", "oid", "step", "pinned", "copies")})
+    shown = digits if answer["step"] is None else f"{digits}, step {answer['step']},"
+    if is_pinned:
+        text = f"pinned {shown} on all its machines"
+    elif _unpin_here(context, answer["oid"]) or answer["was_pinned"]:
+        text = f"unpinned {shown} on all its machines"
+    elif pins:
+        text = f"{shown} has no pin; pinned: {list_text([f'{name}@{oid[:12]}' for oid in pins])}"
+    else:
+        text = f"{shown} has no pin"
+    if answer["upload"]:
+        text += (
+            f"; {copies_text(answer['copies'])}" if is_pinned else f"; it stays until megalfs prune {digits}"
+        )
+    ui.note(escape_for_terminal(text))
+
+
+def bring_back(context: Context, name: str, version: dict[str, Any]) -> None:
+    """Stores a milestone that only its bucket has in the cluster again, with this user's login."""
+    from megalfs.engine.cluster.errands import Errands
+    from megalfs.stored.bucket import Milestones
+
+    with context.store(create=True) as store:
+        if store.root.processes.read_node() is None:
+            raise NotFoundError(
+                f"only {version['bucket']} has this version, and no node runs here that could bring it back",
+                hint=f"type megalfs pin {name}@{version['oid'][:12]} on a machine with a node and a login",
+            )
+        with Errands(store, context.settings()) as errands:
+            milestones = Milestones(version["bucket"], name)
+            milestones.bring_back(errands, version["oid"], version["step"], version["record"].encode())
+
+
+def after_label(context: Context, name: str, storage: str) -> str:
+    """Makes a new label keep its version, or says that it cannot. Returns the version's kind after that."""
+    from megalfs.engine.protocol.revisions import in_place_warning
+
+    if storage == "in place":
+        context.ui.warn(in_place_warning(name))
+        return storage
+    return "stored" if tell_holders(context, name, stores=True) else storage
+
+
+def tell_holders(context: Context, name: str, *, stores: bool) -> bool:
+    """As `keep_labelled`. Returns whether the version is stored."""
+    from msgspec import to_builtins
+
+    from megalfs.stored.pinning import LABELLED_PATH, Labelled, keep_labelled
+
+    wanted = Labelled(name, stores)
+    try:
+        answer = ask_holders(
+            context, LABELLED_PATH, to_builtins(wanted), lambda node: keep_labelled(node, wanted)
+        )
+    except MegalfsError as error:
+        error.hint = f"the record is signed; megalfs pin {name} stores its version"
+        raise
+    return bool(answer["stored"])
 
 
 def _unpin_here(context: Context, oid: str) -> bool:
     """A root of 0.3.0 may have pinned the version's list of files. Returns whether it had."""
     from megalfs.engine.formats.ids import Oid
 
-    with suppress(MegalfsError), context.store(create=False) as store:
+    with suppress(MegalfsError), context.store(create=False) as store:  # this root may lack the list
         blob = store.find(Oid.parse(oid))
         store.records.unpin(Oid.parse(oid))
         return blob is not None and blob.is_pinned
@@ -131,11 +228,14 @@ def _unpin_here(context: Context, oid: str) -> bool:
 
 
 def collect_checkpoints(context: Context, store: Store, report: GcReport) -> None:
-    """For `gc`: frees this machine's killed saves and withdrawn runs. It asks the cluster for pins first."""
+    """For `gc`: frees this machine's killed saves and pruned versions. It asks the cluster for pins first."""
     from megalfs.stored.saves import Saves
 
     saves = Saves(store, context.settings())
-    if not (context.settings().cluster_secret and (books := saves.books())):
+    books = []
+    with suppress(MegalfsError):  # keep_dir may be another user's
+        books = saves.books()
+    if not books:
         return
     from megalfs.engine.cluster.errands import Errands
     from megalfs.stored.holders import Holders
@@ -146,7 +246,7 @@ def collect_checkpoints(context: Context, store: Store, report: GcReport) -> Non
             try:
                 fates = errands.start(fates_here(Holders(errands.node, name), saves)).result()
             except MegalfsError as error:
-                context.ui.warn(f"kept the checkpoints of {escape_for_terminal(name)}: {error}")
+                context.ui.warn(f"kept the stored versions of {escape_for_terminal(name)}: {error}")
                 continue
             for save in (each for each, fate in fates.items() if not fate.stays):
                 for path, _ in store.index.below(saves.folder(name, save)):
@@ -168,21 +268,19 @@ def copies_text(copies: int) -> str:
 
 def state_words(version: dict[str, Any]) -> list[str]:
     """Says why a version stays, beside `keep=`."""
-    words = [word for word in ("pinned", "withdrawn") if version.get(word)]
+    words = [word for word in ("pinned", "best", "withdrawn") if version.get(word)]
     if version.get("rival"):
-        words.append("saved by another job at the same time, and kept until megalfs unpin")
+        words.append("saved by another job, and kept until megalfs prune")
+    if version.get("raced"):
+        words.append("replaced by a commit that raced with it")
     return [*words, f"in {version['bucket']}"] if version.get("bucket") else words
 
 
 def checkpoint_row(version: dict[str, Any]) -> Row:
     """`run7  7b2311e531ee  step 500  6.7 MiB  2026-12-24 04:11  checkpoint over 4 machines, every file on 2 ...`."""
-    where = f"checkpoint over {count_text(len(version['machines']), 'machine')}"
-    name, digits, size, date = (
-        version["name"],
-        version["oid"][:12],
-        size_text(version["size"]),
-        date_text(version["seq"]),
-    )
+    where = f"{'stored' if version['upload'] else 'checkpoint'} over {count_text(len(version['machines']), 'machine')}"
+    name, digits = version["name"], version["oid"][:12]
+    size, date = size_text(version["size"]), date_text(version["seq"])
     step = "" if version["step"] is None else str(version["step"])
     state = ", ".join([where, copies_text(version["copies"]), *state_words(version)])
     line = "  ".join(filter(None, [name, digits, step and f"step {step}", size, date, state]))

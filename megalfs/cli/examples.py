@@ -52,6 +52,7 @@ _EXAMPLES = {
         "keep hf://Qwen/Qwen3-8B # a model of the Hugging Face Hub",
         "keep # list what is kept here",
     ],
+    "label": ["label llama v1 # the newest version", "label run7@step-500 best"],
     "lfs init-repo": ["lfs init-repo --tracker http://hub:7427"],
     "lfs install": ["lfs install"],
     "lfs prune": ["lfs prune --verify-swarm --dry-run"],
@@ -85,7 +86,12 @@ _EXAMPLES = {
     "patch update": ["patch update a3f09c1"],
     "persona list": ["persona list"],
     "persona new": ["persona new ghost --socks 127.0.0.1:9050"],
-    "pin": ["pin run7 # the newest checkpoint of a run", "pin model.safetensors"],
+    "pin": [
+        "pin run7 # the newest checkpoint of a run",
+        "pin llama@v1 # store it on several machines",
+        "pin model.safetensors",
+    ],
+    "prune": ["prune acme/llama --keep 5 --dry-run", "prune run7@step-500"],
     "publish": [
         "publish ./llama --name llama # a directory, under a name",
         "publish ./llama --name llama@canary # a version for a few machines",

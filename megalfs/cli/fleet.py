@@ -125,7 +125,7 @@ def show_fleet(context: Context, names: set[str], versions: dict[str, str] | Non
             lines.append(f"{each['node']}  {what}{each['text']}{hint}")
         ui.prose(*map(escape_for_terminal, lines))
     if short := _short(checkpoints):
-        raise PartialError(f"the checkpoint {', '.join(short[:8])} lacks copies")
+        raise PartialError(f"a stored version of {', '.join(short[:8])} lacks copies")
     if not (document["models"] or names or checkpoints):
         hint = (
             "megalfs keep NAME --on '*'"
@@ -229,7 +229,7 @@ def _wait(
             if kept["name"] in versions and kept["follows"] and node["name"] not in lacking
             if not versions[kept["name"]].startswith(kept["have_version"] or "none")
         ]
-        checkpoints = worth_showing(cluster_checkpoints(context, names))
+        checkpoints = worth_showing(_with_silent(cluster_checkpoints(context, names), document))
         lacking = [name for name in lacking if all(name != each["name"] for each in checkpoints)]
         if not _ignored(document, names):
             unignored_at = time.monotonic()
@@ -239,6 +239,13 @@ def _wait(
         if context.ui.has_bars:
             context.ui.show_below(fit(_progress_line(document, names), context.ui.columns - 1))
     return document, lacking, checkpoints
+
+
+def _with_silent(versions: list[dict[str, Any]], document: dict[str, Any]) -> list[dict[str, Any]]:
+    """One copy is enough only if the fleet has one machine. The holders do not know the members that are away."""
+    if len({node["host"] or node["name"] for node in document["nodes"] if node["can_keep"]}) <= 1:
+        return versions
+    return [each | {"wanted": each["asked"]} for each in versions]
 
 
 def _short(checkpoints: list[dict[str, Any]]) -> list[str]:

@@ -40,6 +40,8 @@ COMMAND_GROUPS = {
         "keep",
         "drop",
         "versions",
+        "label",
+        "prune",
         "diff",
         "rollout",
         "fleet",

@@ -58,7 +58,7 @@ def add_commands(commands: Commands) -> None:
     rm.add_argument("--original", action="store_true", help=text)
     rm.add_argument("-n", "--dry-run", action="store_true", help="only show what would be deleted")
     for name, run, text in (
-        ("pin", _pin, "keep a checkpoint's version for good; or remember a file that gc finds gone"),
+        ("pin", _pin, "store a version in the cluster for good; or remember a file that gc finds gone"),
         ("unpin", _unpin, "undo pin"),
     ):
         pin = add_command(commands, name, run, text)
@@ -270,14 +270,14 @@ def _refuse_model(context: Context, store: Store, target: str) -> None:
 
 
 def _refuse_name(context: Context, store: Store, target: str) -> None:
-    """Refuses a kept name, whose files the node would restore, and a run of checkpoints."""
+    """Refuses a kept name, whose files the node would restore, and a name with stored versions."""
     from megalfs.cli.checkpoints import is_checkpoint
     from megalfs.keep.versions import recorded_versions
 
     if os.path.lexists(target):
         return
     if is_checkpoint(context, store, target):
-        raise PolicyError(f"{target} is a run of checkpoints")  # `hint_after` names the other command
+        raise PolicyError(f"{target} is stored by the cluster")  # `hint_after` names the other command
     if any(each.name == target for each in recorded_versions(store.root)):
         raise PolicyError(f"{target} is kept by the node")
 

@@ -75,7 +75,7 @@ def run_ls(context: Context) -> int:
                         context.ui.record(_found_row(model, oid) | readers.facts(oid, is_found=True))
         else:
             rows = list(_rows(store, models, readers, is_brief=context.ui.has_tables))
-        saved = _checkpoint_rows(context, store) if context.settings().cluster_secret else []
+        saved = _checkpoint_rows(context, store)
         begun = list(map(_half_done_row, half_done(store.root)))
     if context.ui.has_tables:
         context.ui.rows(HEADS, [*rows, *begun])

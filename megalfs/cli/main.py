@@ -50,6 +50,7 @@ FAMILIES = {
     "cli.run": ("run",),
     "cli.diff": ("diff",),
     "cli.versions": ("versions", "rollout"),
+    "cli.stored": ("label", "prune"),
     "cli.fleet": ("fleet",),
     "cli.csi": ("csi",),
     "cli.inspect": ("ls", "list", "info", "verify", "repair", "gc", "rm", "pin", "unpin", "doctor"),

@@ -79,7 +79,7 @@ def remover_of(context: Context, target: str) -> str:
     word = shlex.quote(target)
     with suppress(MegalfsError, OSError), context.store(create=False) as store:
         if is_checkpoint(context, store, target):
-            return f"megalfs unpublish {word} ends this run; megalfs gc then frees its checkpoints"
+            return f"megalfs prune {word} --keep N removes older versions, and megalfs unpublish {word} withdraws it"
         if any(each.name == target for each in recorded_versions(store.root)):
             return how_to_drop(context, target, "stops keeping it here, and frees its files")
         if is_published(store, target):

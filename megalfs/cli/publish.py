@@ -302,14 +302,14 @@ def publish_paths(
             link = link_of(store, entry, name=name, peers=peers, signer=signer)
             for note in entry.notes:
                 context.ui.warn(note)
+            _keep_label(context, store, entry, name)
             if to is not None:
                 _send(context.ui, store, entry, link, to, name=name, progress=progress)
             if path == next(reversed(sizes)):
                 before_last_link()
             if context.ui.is_json:
                 show_readers(context, store, [entry.oid])
-                fields = record_of(PublishedLink.of(entry, link))
-                fields["readers"] = [str(key) for key in entry.readers]
+                fields = record_of(PublishedLink.of(entry, link)) | {"readers": list(map(str, entry.readers))}
                 fields["seconds"] = round(time.monotonic() - started_s, 6)
                 context.ui.record(fields)
                 continue
@@ -321,6 +321,20 @@ def publish_paths(
                 )
             show_link(context, link, name=name, origin=to)
     return 0
+
+
+def _keep_label(context: Context, store: Store, entry: PublishedPath, name: str | None) -> None:
+    """Stores a labelled snapshot, or says that a label does not keep files in place."""
+    is_live = context.args.live
+    if name is None or entry.kind != "tree" or not context.args.label or getattr(context.args, "to", None):
+        return
+    from megalfs.cli.checkpoints import after_label
+    from megalfs.engine.protocol.revisions import label_name
+
+    if (
+        not is_live or store.root.processes.read_node() is not None
+    ):  # the label keeps the snapshot here anyway
+        after_label(context, label_name(name, context.args.label), "live" if is_live else "in place")
 
 
 def _send(

@@ -296,11 +296,14 @@ def _links(context: Context) -> list[ServiceFactory]:
 def _hub(context: Context) -> ServiceFactory:
     """The Hugging Face Hub gateway for clients on this machine. It uses this user's Hub cache."""
     from megalfs.fleet.inventory import directory_names
+    from megalfs.fleet.versions import versions_of
     from megalfs.hub.cache.cache import HfCache
     from megalfs.hub.proxy.gateway import HubGateway
 
     cache = HfCache.of(context.environ)
-    return lambda node: HubGateway(node, cache, context.proxies(), partial(directory_names, node))
+    return lambda node: HubGateway(
+        node, cache, context.proxies(), partial(directory_names, node), partial(versions_of, node)
+    )
 
 
 def _print_ready(

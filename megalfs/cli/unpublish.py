@@ -45,7 +45,7 @@ def _unpublish(context: Context) -> int:
     signer, is_member = _signer(context)
     with context.store(create=is_member) as store:
         for target in context.args.targets:
-            is_run = is_member and is_checkpoint(context, store, target)
+            is_run = is_checkpoint(context, store, target)
             if not (context.args.name or is_run or is_published(store, target)):
                 try:
                     _unpublish_files(context, store, target)
@@ -54,17 +54,17 @@ def _unpublish(context: Context) -> int:
                     if not (is_member and _is_name(store, signer, target)):
                         raise
             last = withdraw_published(context, store, signer, target)
-            oid = None if context.args.name or is_run else last
+            oid = None if context.args.name else last
             if is_run:
                 context.ui.note(
-                    "each machine frees its saves at megalfs gc, or after a day; pinned versions stay"
+                    f"its stored versions stay; megalfs prune {shlex.quote(target)} --keep 0 removes them"
                 )
             if oid is not None:
                 _unpublish_snapshots(context, store, target)
             if oid is not None and on_disk.exists(Path(target)):  # both a name and a path
                 with suppress(NotFoundError):
                     _unpublish_files(context, store, f"./{target}")
-            if oid is not None and not context.args.dry_run and store.holds(oid):
+            if oid is not None and not (is_run or context.args.dry_run) and store.holds(oid):
                 context.ui.warn(
                     f"its files are still served here; megalfs unpublish {str(oid)[:12]} stops that"
                 )

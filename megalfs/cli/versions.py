@@ -96,12 +96,18 @@ def _row(version: dict[str, Any]) -> Row:
     machines = version["machines"]
     shown = ", ".join(machines[:SHOWN_MAX]) + (", ..." if len(machines) > SHOWN_MAX else "")
     where = f"on {count_text(len(machines), 'machine')}: {shown}"
-    if not machines:
+    if version["removed"]:
+        where = f"removed, but kept {where}" if machines else "removed"
+    elif version["bucket"] and not machines:
+        where = "freed in the cluster"
+    elif not machines:
         where = (
             "on no machine that answers" if version["is_newest"] else "freed, or on no machine that answers"
         )
-    elif (copies := version.get("copies")) is not None:
-        where = f"{copies_text(copies)}; parts {where}"
+    elif version["copies"] is not None:
+        where = f"stored, {copies_text(version['copies'])}; parts {where}"
+    else:
+        where = f"{version['storage']}, {where}"
     if version["is_partial_list"]:
         where += " (more machines may have it)"
     marks = [f"@{each}" for each in version["labels"]]
@@ -146,11 +152,32 @@ def publish_version(context: Context, name: str, source: str, version: str = "")
             label=args.label,
             send=_sender(context, is_checkpoint=found.get("copies") is not None),
         )
-    is_own = SignedName.parse(found["record"].encode()).record.name == name
+    earlier = SignedName.parse(found["record"].encode()).record.name
+    _keep_named(context, name, earlier, found)
+    is_own = earlier == name
     date = time.strftime("%Y-%m-%d", time.gmtime(found["seq"]))
     fields = {"name": name, "oid": str(signed.record.oid), "seq": signed.record.seq, "key": str(signed.key)}
     context.ui.answer(fields, f"{name} is the version {digits} of {date}{' again' if is_own else ''}")
     return 0
+
+
+def _keep_named(context: Context, name: str, earlier: str, found: dict[str, Any]) -> None:
+    """Sees to it that a version stays which has just got a name, and perhaps a label."""
+    from megalfs.cli.checkpoints import after_label, bring_back, tell_holders
+    from megalfs.engine.protocol.names import main_name
+    from megalfs.engine.protocol.revisions import label_name
+    from megalfs.fleet.renaming import is_in_cluster
+
+    if found["bucket"] and not is_in_cluster(found):
+        try:
+            bring_back(context, main_name(earlier), found)
+        except MegalfsError as error:
+            context.ui.warn(f"{name} has moved, but machines need a login to get its version: {error.line}")
+            return
+    if found["storage"] == "stored":  # another name stores it too, or a prune of the first would end it
+        tell_holders(context, name, stores=main_name(name) != main_name(earlier))
+    if context.args.label and found["kind"] == "tree":
+        after_label(context, label_name(name, context.args.label), found["storage"])
 
 
 def withdraw_published(context: Context, store: Store, signer: Signer, name: str) -> Oid:

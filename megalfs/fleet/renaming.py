@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from megalfs.engine.cluster.signers import is_member, signer_for
-from megalfs.engine.protocol.names import SignedName
+from megalfs.engine.protocol.names import SignedName, main_name
 from megalfs.engine.protocol.revisions import chooses_version
 from megalfs.engine.store.name_history import remember_name
 from megalfs.engine.store.naming import known_records
@@ -36,9 +36,14 @@ def chosen_version(answer: dict[str, Any], name: str, version: str = "") -> dict
     raise NotFoundError(what if version else f"'{name}' is not published", hint=hint)
 
 
+def is_in_cluster(found: dict[str, Any]) -> bool:
+    """Whether machines have all files of a version."""
+    return bool(found["machines"]) and found.get("copies") != 0
+
+
 def check_held(found: dict[str, Any], source: str) -> dict[str, Any]:
-    """Returns a version. Raises NotFoundError if no machine has a complete copy."""
-    if not found["machines"] or found.get("copies") == 0:
+    """Returns a version. Raises NotFoundError if neither the cluster nor a bucket has a complete copy."""
+    if not is_in_cluster(found) and not found.get("bucket"):
         raise NotFoundError(f"no machine has the version {found['oid'][:12]} of '{source}' in full any more")
     return found
 
@@ -67,3 +72,20 @@ def name_version(
             )
         remember_name(store.root, earlier)  # so that the new record is a rollback
     return signer.sign(store, replace(earlier.record, name=name), send=send)
+
+
+def label_version(
+    store: Store, settings: Settings, found: dict[str, Any], label: str, *, message: str
+) -> SignedName:
+    """Signs a label, and moves no name."""
+    signer = signer_for(settings, label=label).about(
+        step=found.get("step"), message=message or found["message"]
+    )
+    record = SignedName.parse(found["record"].encode()).record
+    if not is_member(settings) and not known_records(store, record.name):
+        raise NotFoundError(
+            f"only another user's node has seen this version of '{record.name}'",
+            hint="run this as the user who publishes the name",
+        )
+    signer.check(store, main_name(record.name))
+    return signer.give_label(store, record)

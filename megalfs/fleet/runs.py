@@ -1,27 +1,35 @@
-"""The cluster's checkpoints, as `megalfs fleet` and the page show them."""
+"""The cluster's stored versions, as `megalfs fleet` and the page show them."""
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from megalfs.fleet.served import UNNAMED
 
 FRESH_S = 10.0  # a count asks every member about every run, so all viewers share one
+OTHERS_MAX = 8  # of one name
 _SHOWN = ("step", "size", "seq", "copies", "wanted", "pinned", "current", "cramped")
 
 
 def worth_showing(versions: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Each run's version, and the pinned ones that lack copies. A withdrawn run has only the latter."""
+    """Each name's version, and a few that lack copies or have lost a race. A withdrawn name has no version."""
     live = [each for each in versions if not each["withdrawn"]]
     heads = {each["name"]: each for each in reversed(live)} | {
         each["name"]: each for each in live if each["current"]
     }
-    return [
-        each
-        for each in versions
-        if heads.get(each["name"]) is each or (each["pinned"] and each["copies"] < each["wanted"])
-    ]
+    shown, counts = [], Counter[str]()
+    for each in versions:
+        is_lasting = each["pinned"] or each["upload"] or each["withdrawn"]
+        if heads.get(each["name"]) is each:
+            shown.append(each)
+        elif (each["raced"] or (is_lasting and each["copies"] < each["wanted"])) and counts[
+            each["name"]
+        ] < OTHERS_MAX:
+            counts[each["name"]] += 1
+            shown.append(each)
+    return shown
 
 
 class Runs:

@@ -6,9 +6,11 @@ arrive.
 """
 
 import asyncio
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
+from itertools import batched
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from aiohttp import web
@@ -18,26 +20,31 @@ from msgspec.structs import replace
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.names.core.ruling import Signers
+from megalfs.engine.names.histories import WantedHistory
 from megalfs.engine.names.lookup import Names, resolve_revision
 from megalfs.engine.names.members import Members
 from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.node.http.callers import Users
 from megalfs.engine.node.http.local_routes import LocalRoute, json_route
-from megalfs.engine.protocol.names import SignedName, parse_name
+from megalfs.engine.protocol.names import SignedName, main_name, parse_name
 from megalfs.engine.protocol.remarks import Remark, read_remark
 from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
-from megalfs.engine.protocol.revisions import chooses_version, waiting_name
+from megalfs.engine.protocol.revisions import chooses_version, split_revision, waiting_name
 from megalfs.engine.store.name_history import read_remarks
 from megalfs.engine.store.naming import known_records
 from megalfs.engine.store.published_paths import total_size
+from megalfs.engine.store.snapshots import live_directory
 from megalfs.engine.swarm.announcer import PEERS_PER_ANSWER_MAX
 from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import Asker, Digest32
 from megalfs.errors import MegalfsError
 from megalfs.fleet.inventory import INVENTORY_PATH, Inventory, cluster_inventory, has_whole
 from megalfs.keep.core.keep import VERSIONS
-from megalfs.stored.counting import Counted, counted, look_at
+from megalfs.stored.counting import Counted, counted, in_buckets, look_at
+from megalfs.stored.holders import Holders
+from megalfs.stored.records import family_of, newest_records, parsed_records
+from megalfs.stored.saves import Saves
 
 if TYPE_CHECKING:
     from megalfs.engine.net.peer.session import Session
@@ -64,12 +71,17 @@ class _CompleteQuery(Struct):
 
 
 class _Has(Struct):
-    """Whether a copy is complete. If so: the machine, the size of all files, and whether only `keep` holds it."""
+    """Whether a copy is complete. If so: the machine, the size of all files, and whether only `keep` holds it.
+
+    Attributes:
+        is_live: it is a snapshot of `publish --live`.
+    """
 
     name: Annotated[str, Meta(max_length=255)]
     is_whole: bool
     size: int = 0
     is_only_kept: bool = False
+    is_live: bool = False
 
 
 WHOLE = RemoteCall("whole", _CompleteQuery, _Has, Callers.ANYONE)
@@ -85,8 +97,10 @@ class NameVersion(Struct, frozen=True, kw_only=True):
         only_kept: those of them that would lose it with their subscription.
         is_partial_list: more machines may have it: a tracker did not answer, or named only some holders.
         record: the signed record.
-        copies: only for a checkpoint: the machines that have its rarest file. `machines` then have any of its files.
-        pinned, rival, bucket: as in `Counted`.
+        storage: its kind: "in place", "live" or "stored".
+        removed: `prune` has removed it. `machines` may still keep copies.
+        copies: only if it is stored: the machines that have its rarest file. `machines` then have any of its files.
+        wanted, upload, pinned, best, rival, raced, bucket: as in `Counted`.
     """
 
     oid: str
@@ -103,7 +117,13 @@ class NameVersion(Struct, frozen=True, kw_only=True):
     is_partial_list: bool
     record: str
     step: int | None
+    storage: str = "in place"
+    removed: bool = False
     copies: int | None = None
+    wanted: int | None = None
+    upload: bool = False
+    best: bool = False
+    raced: bool = False
     pinned: bool = False
     rival: bool = False
     bucket: str = ""
@@ -146,6 +166,7 @@ async def _answer(node: PeerNode, asker: Asker, wanted: _CompleteQuery) -> _Has:
                 True,
                 total_size(node.store, oid, wanted.kind),
                 _is_only_kept(node.store, oid, wanted.kind),
+                _is_live(node.store, oid),
             )
         return _Has("", False)
 
@@ -164,6 +185,12 @@ def _is_only_kept(store: Store, oid: Oid, kind: str) -> bool:
     )
 
 
+def _is_live(store: Store, oid: Oid) -> bool:
+    blob, live = store.find(oid), live_directory(store.root)
+    paths = [] if blob is None else [*blob.directories, *(each.path for each in blob.places)]
+    return any(each.is_relative_to(live) for each in paths)
+
+
 async def has_tree(calls: Calls, session: Session, oid: Oid) -> bool:
     """Asks a connected node whether it has all files of a directory."""
     return (await calls.ask_session(session, WHOLE, _CompleteQuery(oid.raw, "tree"))).is_whole
@@ -174,12 +201,17 @@ class _Heard(Struct):
 
     Attributes:
         signers: what the members say of it.
+        signings, labels: the `seq` and key of each version's records, and its labels.
+        withdrawn: the labels and channels that have ended.
     """
 
     records: list[SignedName]
     remarks: dict[tuple[NodeKey, int], Remark]
     machines: dict[NodeKey, str]
     signers: Signers
+    signings: dict[Oid, set[tuple[int, NodeKey]]] = {}
+    labels: dict[Oid, set[str]] = {}
+    withdrawn: set[str] = set()
 
 
 async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, Any]:
@@ -187,14 +219,14 @@ async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, 
     if chooses_version(parse_name(name)):
         meant = await resolve_revision(name, node.store, Names(node.naming, node.settings.sources))
         name, prefix = meant.record.name, "" if meant.record.name == name else str(meant.record.oid)
-    heard, saved, buckets = await _hear(node, parse_name(name)), dict[str, Counted](), dict[str, str]()
-    if not node.cluster.is_alone:  # the history may have dropped a version that is pinned
-        holders = await look_at(node, name)
-        saved = {each.oid: each for each in reversed(counted(holders))}
-        buckets = {each.oid: each.bucket for each in holders.run.pins.values() if each.bucket}
-        heard.records += [_parsed(line, name) for each in holders.notes.values() for line in each.records]
-        remarks = (_remark(each.remark) for each in holders.notes.values() if each.remark)
-        heard.remarks |= {(each.key, each.content.seq): each.content for each in remarks}
+    heard, holders = await _hear(node, parse_name(name)), await _holders_of(node, main_name(name))
+    saved = {
+        each.oid: each
+        for each in sorted(counted(holders), key=lambda each: (each.copies, each.pinned, each.seq))
+    }
+    buckets = {each.oid: each.bucket for each in holders.run.pins.values() if each.bucket}
+    steps = await for_asker(_add_stored, heard, holders, name)
+    await _add_labels(node, heard, holders)
     ruling = await for_asker(partial(node.rulings.of, name, heard.signers, records=heard.records))
     records = sorted(heard.records, key=lambda each: (each.key in ruling.keys, each.record.seq))
     last = ruling.current
@@ -208,16 +240,29 @@ async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, 
     newest = {signed.record.oid: signed for signed in records if not signed.record.is_withdrawn}
     chosen = [each for oid, each in newest.items() if str(oid).startswith(prefix.lower())]
     chosen.sort(key=lambda each: each.record.seq, reverse=True)
-    shown = [
-        each for at, each in enumerate(chosen) if at < SHOWN_MAX or str(each.record.oid) in {*saved, *buckets}
-    ]
-    found = [
-        replace(
-            _of_checkpoint(each, saved[each.oid]) if each.oid in saved else each,
-            bucket=buckets.get(each.oid, ""),
-        )
-        for each in await asyncio.gather(*(_version(node, each, heard, last) for each in shown))
-    ]
+    asked = await asyncio.gather(*(_version(node, each, heard, last) for each in chosen[:SHOWN_MAX]))
+    stored = (
+        each
+        for each in chosen[SHOWN_MAX:]
+        if str(each.record.oid) in saved or str(each.record.oid) in buckets
+    )
+    found = []
+    for version in (*asked, *(_unasked(node, each, heard, last) for each in stored)):
+        if version.oid in saved:
+            found.append(_of_stored(version, saved[version.oid]))
+        elif version.oid in buckets:
+            found.append(
+                replace(
+                    version,
+                    storage="stored",
+                    bucket=buckets[version.oid],
+                    step=steps.get(version.oid, version.step),
+                )
+            )
+        elif holders.book.removal_of(version.oid, version.seq) is not None:
+            found.append(replace(version, removed=True))
+        else:
+            found.append(version)
     unfinished = [*heard.signers.records, *await for_asker(node.store.names.all, waiting_name(name))]
     waiting = max(
         (each for each in unfinished if each.record.name == waiting_name(name)),
@@ -235,16 +280,67 @@ async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, 
     }
 
 
-def _of_checkpoint(version: NameVersion, saved: Counted) -> NameVersion:
+async def _holders_of(node: PeerNode, name: str) -> Holders:
+    """Outside a cluster, only this machine can have stored a name."""
+    folder = Saves(node.store, node.settings).folder(name)
+    if node.cluster.is_alone and not await for_asker(os.path.lexists, folder):
+        return Holders(node, name)
+    return await look_at(node, name)
+
+
+def _add_stored(heard: _Heard, holders: Holders, name: str) -> dict[str, int | None]:
+    """Adds the records that a history has dropped. Returns the step of each version in a bucket. Blocks."""
+    archived, notes = in_buckets(holders), holders.notes.values()
+    records = parsed_records((line for each in notes for line in each.records), name)
+    records += [*holders.records.values(), *(signed for _, signed in archived)]
+    heard.records += [each for each in records if each.record.name == name]
+    for remark in (_remark(each.remark) for each in notes if each.remark):
+        if remark.content.name == name:
+            heard.remarks[remark.key, remark.content.seq] = remark.content
+    for each in heard.records:
+        heard.signings.setdefault(each.record.oid, set()).add((each.record.seq, each.key))
+    return {commit.oid: commit.step for commit, _ in archived}
+
+
+async def _add_labels(node: PeerNode, heard: _Heard, holders: Holders) -> None:
+    """A label may have been given long after its version. Only its remark tells it from a channel."""
+
+    async def add(name: str, signed: SignedName) -> None:
+        remarks = await for_asker(read_remarks, node.store.root, name)
+        if not (remarks or node.cluster.is_alone):
+            for reply in await Members.of(node.naming).histories(WantedHistory(name, last=1)):
+                with suppress(MegalfsError):  # a forged remark counts as none
+                    remarks += map(_remark, reply.found.remarks)
+        if any(each.content.is_of_label for each in remarks):
+            heard.labels.setdefault(signed.record.oid, set()).add(split_revision(name)[1])
+
+    records = holders.records or await for_asker(
+        newest_records, node.rulings, family_of(node.store, holders.name)
+    )
+    revisions = {name: signed for name, signed in records.items() if name != holders.name}
+    heard.withdrawn = {
+        split_revision(name)[1] for name, each in revisions.items() if each.record.is_withdrawn
+    }
+    for some in batched(revisions.items(), SHOWN_MAX, strict=False):
+        await asyncio.gather(*(add(*each) for each in some))
+
+
+def _of_stored(version: NameVersion, saved: Counted) -> NameVersion:
     return replace(
         version,
+        storage="stored",
         size=saved.size,
-        by=saved.by,
+        by=version.by if saved.upload and version.by else saved.by,
         machines=saved.machines,
         copies=saved.copies,
-        step=saved.step,
+        wanted=saved.wanted,
+        step=version.step if saved.step is None else saved.step,
+        upload=saved.upload,
         pinned=saved.pinned,
+        best=saved.best,
         rival=saved.rival,
+        raced=saved.raced,
+        bucket=saved.bucket,
     )
 
 
@@ -294,26 +390,40 @@ async def _version(node: PeerNode, signed: SignedName, heard: _Heard, last: Sign
     others = await ask_all(node.peers, endpoints, lambda at: node.calls.ask(at, WHOLE, wanted))
     copies = [each for each in (own, *others.values()) if isinstance(each, _Has) and each.is_whole]
     size = await for_asker(total_size, node.store, record.oid, record.kind)
-    same = sorted({(each.record.seq, each.key) for each in heard.records if each.record.oid == record.oid})
-    remarks = [heard.remarks[key, seq] for seq, key in reversed(same) if (key, seq) in heard.remarks]
+    if record.kind == "tree":
+        size = size or max((each.size for each in copies), default=0)
+    return replace(
+        _unasked(node, signed, heard, last),
+        size=size if record.kind == "tree" else record.size,
+        is_partial_list=is_partial_list,
+        storage="live" if any(each.is_live for each in copies) else "in place",
+        machines=sorted({each.name for each in copies}),
+        only_kept=sorted(
+            {each.name for each in copies} - {each.name for each in copies if not each.is_only_kept}
+        ),
+    )
+
+
+def _unasked(node: PeerNode, signed: SignedName, heard: _Heard, last: SignedName | None) -> NameVersion:
+    """What the records and remarks say of a version."""
+    record = signed.record
+    same = sorted(heard.signings[record.oid], reverse=True)
+    remarks = [heard.remarks[key, seq] for seq, key in same if (key, seq) in heard.remarks]
     by = "the operator" if signed.key == node.settings.operator_key else heard.machines.get(signed.key, "")
+    labels = {each.label for each in remarks if each.label} | heard.labels.get(record.oid, set())
     return NameVersion(
         oid=str(record.oid),
         kind=record.kind,
         key=str(signed.key),
         seq=record.seq,
-        size=(size or max((each.size for each in copies), default=0))
-        if record.kind == "tree"
-        else record.size,
-        is_partial_list=is_partial_list,
+        size=0,
+        is_partial_list=False,
         is_newest=last == signed,
         by=next((each.by for each in remarks if each.seq == record.seq), by),
         message=next((each.message for each in remarks if each.message), ""),
         step=next((each.step for each in remarks if each.step is not None), None),
-        labels=sorted({each.label for each in remarks if each.label}),
-        machines=sorted({each.name for each in copies}),
-        only_kept=sorted(
-            {each.name for each in copies} - {each.name for each in copies if not each.is_only_kept}
-        ),
+        labels=sorted(labels - heard.withdrawn),
+        machines=[],
+        only_kept=[],
         record=signed.encode().decode(),
     )

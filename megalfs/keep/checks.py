@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.engine.disk.models_disk import disk_and_stamp
 from megalfs.engine.disk.mounts import is_gone
 from megalfs.engine.net.tasks import Tasks, repeat
 from megalfs.engine.net.threads import StopSignal
@@ -14,7 +15,7 @@ from megalfs.engine.protocol.health import Disk
 from megalfs.errors import MegalfsError
 from megalfs.keep.core.keep import Location, Version, by_location
 from megalfs.keep.ledger import Ledger
-from megalfs.keep.versions import disk_and_stamp, hash_again, is_whole
+from megalfs.keep.versions import hash_again, is_whole
 
 if TYPE_CHECKING:
     from collections.abc import Callable

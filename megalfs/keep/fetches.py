@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from megalfs.engine.disk.models_disk import disk_of
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.paths import real_path
 from megalfs.engine.formats.ids import Oid
@@ -35,7 +36,7 @@ from megalfs.keep.links import Links
 from megalfs.keep.overtaking import continues, until_pointless
 from megalfs.keep.partials import take_partials
 from megalfs.keep.stagings import Stagings
-from megalfs.keep.versions import Need, Room, check_model, disk_of, free_space, make_read_only, missing_bytes
+from megalfs.keep.versions import Need, Room, check_model, free_space, make_read_only, missing_bytes
 from megalfs.syntax.node_key import NodeKey
 
 if TYPE_CHECKING:

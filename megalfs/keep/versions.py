@@ -28,6 +28,7 @@ from megalfs import on_disk
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
 from megalfs.engine.disk.files import nonce, write_atomic
 from megalfs.engine.disk.models import judge_files
+from megalfs.engine.disk.models_disk import stats_below
 from megalfs.engine.disk.modes import read_only_mode
 from megalfs.engine.disk.mounts import hang_error, hangs, is_gone, real_unless_hanging, using
 from megalfs.engine.disk.open_files import is_any_open
@@ -396,7 +397,7 @@ def make_read_only(store: Store, version: Version) -> None:
         listed = dict(_files(store, version))
         files = [
             (path, found)
-            for path, found in _stats(indexed_path(version))
+            for path, found in stats_below(indexed_path(version))
             if stat.S_ISREG(found.st_mode) and bytes(path) in listed
         ]
         names = Counter(_inode(found) for _, found in files)
@@ -404,17 +405,6 @@ def make_read_only(store: Store, version: Version) -> None:
             # A file with a hard link elsewhere is read-only already, and gets no further readers.
             if found.st_mode & 0o222 and found.st_nlink == names[_inode(found)]:
                 path.chmod(read_only_mode(found.st_mode))
-
-
-def _stats(path: Path) -> Iterator[tuple[Path, os.stat_result]]:
-    """The files at a path or below it."""
-    if on_disk.is_dir(path):
-        for folder, _, names in os.walk(path):
-            for file in map(Path(folder).joinpath, names):
-                with suppress(FileNotFoundError):
-                    yield file, file.lstat()
-    elif on_disk.exists(path):
-        yield path, path.lstat()
 
 
 # Removing a version.
@@ -444,11 +434,11 @@ def is_open(version: Version, others: Collection[Version]) -> bool:
 def own_files(version: Version, others: Collection[Version]) -> dict[Inode, Path]:
     """The files that a version shares with no other. They may have hard links elsewhere, as in the Hub's cache."""
     with using(version.path):
-        files = list(_stats(Path(version.path))) if on_disk.exists(Path(version.path)) else []
+        files = list(stats_below(Path(version.path))) if on_disk.exists(Path(version.path)) else []
     shared: set[Inode] = set()
     for other in others if any(found.st_nlink > 1 for _, found in files) else ():
         with suppress(MegalfsError), using(other.path):
-            shared.update(_inode(found) for _, found in _stats(Path(other.path)))
+            shared.update(_inode(found) for _, found in stats_below(Path(other.path)))
     return {_inode(found): path for path, found in files if _inode(found) not in shared}
 
 
@@ -461,7 +451,7 @@ def remove_version(store: Store, version: Version) -> None:
     path = Path(version.path)
     # The version's pull has ended, but a cancelled one may have left partials that still name this process.
     below = (
-        (each for each, _ in _stats(path))
+        (each for each, _ in stats_below(path))
         if version.kind == "tree"
         else on_disk.glob(path.parent, f".{path.name}.*")
     )
@@ -573,28 +563,6 @@ class Room(Struct, frozen=True):
                 raise SpaceError(f"no space: {_text(size)} needed, {_text(max(0, left))} {what}", hint=hint)
 
 
-def disk_of(directory: Path, *, counts: bool = True) -> Disk:
-    """The disk of a directory of models.
-
-    Args:
-        counts: add up the disk usage of all versions' files; otherwise `ours` is 0.
-    """
-    return disk_and_stamp(directory, counts=counts)[0]
-
-
-def disk_and_stamp(directory: Path, *, counts: bool = True) -> tuple[Disk, int]:
-    """As `disk_of`, with a number that changes with any file of a version."""
-    ours, stamp = {}, 0
-    with using(directory):
-        directory.mkdir(parents=True, exist_ok=True)
-        found = os.statvfs(directory)
-        for path, each in _stats(directory / VERSIONS) if counts else ():
-            ours[_inode(each)] = each.st_blocks * 512
-            stamp ^= hash((str(path), _inode(each), each.st_size, each.st_mtime_ns, each.st_ctime_ns))
-    total, free = found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize
-    return Disk(path=str(directory), total=total, free=free, ours=sum(ours.values())), stamp
-
-
 def worth_removing(
     unneeded: Collection[Version], versions: Iterable[Version], directory: str, shortfall: Need
 ) -> list[Version]:
@@ -618,7 +586,9 @@ def worth_removing(
 
 def usage(versions: Iterable[Version]) -> dict[Inode, int]:
     """The disk space of each file of some versions."""
-    return {_inode(file): file.st_blocks * 512 for each in versions for _, file in _stats(Path(each.path))}
+    return {
+        _inode(file): file.st_blocks * 512 for each in versions for _, file in stats_below(Path(each.path))
+    }
 
 
 def free_space(disk: Disk, *, quota: int | None) -> Room:
@@ -637,7 +607,7 @@ def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> i
         missing += sum(sizes[oid] for oid in batch if states.get(oid) is not FileState.WHOLE)
     path = indexed_path(version)
     begun = (
-        [each for each, _ in _stats(path)]
+        [each for each, _ in stats_below(path)]
         if version.kind == "tree"
         else on_disk.glob(path.parent, f".{path.name}.*")
     )

@@ -1,20 +1,31 @@
-"""A node's part in checkpoints: it says what it has, fetches copies, stores commits and pins, and frees saves."""
+"""A holder's part: it says what it has, fetches copies, stores commits and pins, and frees saves."""
 
 import asyncio
+import hashlib
+import socket
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING
 
-from megalfs.engine.names.core.ruling import would_follow
+import msgspec
+from msgspec.structs import replace
+
+from megalfs.engine.disk.owner import Owner
+from megalfs.engine.names.core.ruling import Signers
+from megalfs.engine.names.members import Members
 from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.threads import for_asker
-from megalfs.engine.protocol.names import SignedName, parse_name
+from megalfs.engine.protocol.names import SignedName, main_name, parse_name
 from megalfs.engine.protocol.remarks import read_remark
 from megalfs.engine.store.name_history import remember_remarks
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.stored import messages
-from megalfs.stored.core.freeing import Run
+from megalfs.stored.core.freeing import Run, own_fate
+from megalfs.stored.equal_files import EqualFiles
 from megalfs.stored.fetching import Fetches
-from megalfs.stored.messages import Book, Done, Held, Note, Survey
+from megalfs.stored.messages import PAGE_BYTES, Book, Done, Held, Save, Survey
+from megalfs.stored.records import accepts, family_of, named_by, newest_records, revisions_of
 from megalfs.stored.saves import Saves
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
@@ -25,7 +36,7 @@ if TYPE_CHECKING:
     from megalfs.engine.swarm.calls import Asker
 
 
-class CheckpointAnswers:
+class HolderAnswers:
     """Use it on the event loop.
 
     Attributes:
@@ -52,11 +63,6 @@ class CheckpointAnswers:
         """Stops the fetches."""
         await self._fetches.close()
 
-    def accepts(self, name: str, signer: NodeKey) -> bool:
-        """Whether this machine would follow a key's version of a name. Blocks."""
-        rulings = self._node.rulings
-        return would_follow(rulings.of(name), rulings.trust(name), signer)
-
     async def survey(self, asker: Asker, wanted: messages.WantedSurvey) -> Survey:
         """Handles `checkpoint-survey`."""
         node, name = self._node, wanted.name
@@ -64,6 +70,7 @@ class CheckpointAnswers:
             machine=host_name()[:255],
             address=str(next(iter(node.own_addresses()), "")),
             host=node.settings.host,
+            boot=_boot(),
             rack=node.settings.rack,
             accepts=False,
             is_lasting=node.keeps_names,
@@ -72,94 +79,167 @@ class CheckpointAnswers:
             survey.names = sorted(each.name for each in await for_asker(self.saves.books))
             return survey
         is_tended = wanted.is_round and asker.key != node.key.public and name in self.tended_at
-        if is_tended and await for_asker(self.accepts, name, asker.key):
+        if is_tended and await for_asker(accepts, node.rulings, name, asker.key):
             self.tended_at[name] = node.now()
-        signer = asker.key if wanted.signer is None else NodeKey(wanted.signer)
-        coming = {
-            save: self._fetches.coming(name, save)
-            for save in await for_asker(self.saves.ids, parse_name(name))
-        }
-        await for_asker(self._fill, survey, name, signer)
+        ids = sorted(await for_asker(self.saves.ids, parse_name(name)))
+        coming = {save: self._fetches.coming(name, save) for save in ids}
+        if not wanted.start:
+            survey.ids = ids
+            await for_asker(self._fill_head, survey, wanted, asker.key)
+        await for_asker(self._fill_page, survey, wanted, ids)
         for save, state in survey.saves.items():
-            state.coming = sorted(coming.get(save, set()).difference(state.files))
-            if node.swarms.is_sending_below(self.saves.folder(name, save)):
-                state.is_busy, state.is_pinned = True, False
+            state.coming = sorted(coming[save].difference(state.files))
+            state.is_busy |= node.swarms.is_sending_below(self.saves.folder(name, save))
         return survey
 
-    def _fill(self, survey: Survey, name: str, signer: NodeKey) -> None:
-        saves = self.saves
-        survey.accepts, survey.book, survey.room = self.accepts(name, signer), saves.book(name), 0
+    def _fill_head(self, survey: Survey, wanted: messages.WantedSurvey, asker: NodeKey) -> None:
+        node, saves, name = self._node, self.saves, wanted.name
+        survey.accepts = accepts(
+            node.rulings, name, asker if wanted.signer is None else NodeKey(wanted.signer)
+        )
+        survey.book, survey.room = saves.book(name), 0
         with suppress(MegalfsError):  # a tracker may have no usable keep_dir
-            survey.room = saves.room(self._node.settings.keep_quota)
-        survey.saves = {save: saves.state(name, save) for save in saves.ids(name)}
-        run = _run_of(survey.book, [each.note for each in survey.saves.values() if each.note])
-        for save, state in survey.saves.items():
-            if run.is_pinned(save) and not state.is_busy:  # a holder of 0.3.0 spares what is busy anywhere
-                state.is_busy = state.is_pinned = True
+            survey.room = saves.room(node.settings.keep_quota)
+        survey.equal = EqualFiles(node.store, saves).among(wanted.oids)
+        survey.records = [each.encode() for each in family_of(node.store, name)]
+        if wanted.going:
+            survey.freed = saves.freed_by(name, wanted.going)
+
+    def _fill_page(self, survey: Survey, wanted: messages.WantedSurvey, ids: Sequence[str]) -> None:
+        size = len(msgspec.msgpack.encode(survey))
+        for save in ids:
+            if wanted.only not in {None, save} or save < (wanted.start or ""):
+                continue
+            if wanted.start is not None and size > PAGE_BYTES:
+                survey.next = save
+                return
+            survey.saves[save] = self.saves.state(wanted.name, save)
+            size += len(msgspec.msgpack.encode(survey.saves[save]))
 
     async def hold(self, _: Asker, wanted: messages.WantedHold) -> Held:
         """Handles `checkpoint-hold`."""
-        sources = Sources(peers=tuple(map(HostPort.parse, wanted.peers)))
+        name, sources = parse_name(wanted.name), Sources(peers=tuple(map(HostPort.parse, wanted.peers)))
+        if wanted.is_copy and wanted.save in (await for_asker(self.saves.book, name)).removed:
+            return Held(len(wanted.files), 0, "this version is pruned", NotFoundError.exit_code)
         self.changes += 1
         return await self._fetches.hold(
-            parse_name(wanted.name),
+            name,
             wanted.save,
             wanted.files,
             sources,
             wait_s=wanted.wait_s,
             is_copy=wanted.is_copy,
+            unchanged=set(wanted.unchanged),
         )
 
-    async def commit(self, _: Asker, wanted: messages.WantedCommit) -> Done:
-        """Handles `checkpoint-commit`."""
+    async def commit(self, asker: Asker, wanted: messages.WantedCommit) -> Done:
+        """Handles `checkpoint-commit`. Any member may store a version, but only an accepted key moves the name."""
         note, has_moved = wanted.note, wanted.step == "follow"
-        if not await for_asker(self.accepts, parse_name(note.commit.name), note.signed.key):
-            raise PolicyError(f"{host_name()} does not follow {note.signed.key} for this name")
+        name, signer = parse_name(note.commit.name), note.signed.key
+        is_accepted = await for_asker(accepts, self._node.rulings, name, signer)
+        if not (is_accepted or note.commit.is_upload):
+            raise PolicyError(f"{host_name()} does not follow {signer} for this name")
         async with self._changing:
             is_here = await for_asker(lambda: self.saves.put(note, has_moved=has_moved))
         self.changes += 1
-        if not (has_moved or is_here):
+        if has_moved:
+            also = [signer] if is_accepted and not note.commit.is_upload else []
+            await self._follow(asker, name, note.records, [note.remark], also)
+        elif not is_here:
             raise NotFoundError(f"{host_name()} no longer has its files of this save")
-        for signed in await for_asker(self._follow, note) if has_moved else ():
-            self._node.names.changes.tell(signed)
         return Done()
 
-    def _follow(self, note: Note) -> list[SignedName]:
-        """Stores the records of a note, and returns the new ones. That makes nobody the name's owner."""
-        name, store, new = note.commit.name, self._node.store, []
-        keys = {note.signed.key, *self._node.cluster.shared_keys(name)}
-        if note.remark and (remark := read_remark(note.remark)).key in keys:
-            remember_remarks(store.root, name, [remark])
-        for signed in (SignedName.parse(each, name=name) for each in note.records):
-            if signed.key in keys and store.names.get(signed.key, name) != signed:
-                with suppress(PolicyError):  # a newer one is here
-                    store.names.put(signed)
-                    new.append(signed)
-        return new
+    async def _follow(
+        self,
+        asker: Asker,
+        name: str,
+        lines: Sequence[bytes],
+        remarks: Sequence[bytes],
+        also: Iterable[NodeKey],
+    ) -> None:
+        """Stores the records and remarks whose keys count. So a name outlasts the machine that owns it."""
+        node = self._node
+        records = [
+            each for each in map(SignedName.parse, lines) if main_name(each.record.name) == main_name(name)
+        ]
+        keys = {*also, *node.cluster.shared_keys(name), *(await for_asker(node.rulings.of, name)).keys}
+        if any(each.key not in keys for each in records) and node.settings.follows_members:
+            keys |= await self._elect(name, [each for each in records if each.key == asker.key])
+
+        def store() -> list[SignedName]:
+            for remark in map(read_remark, filter(None, remarks)):
+                if remark.key in keys and main_name(remark.content.name) == main_name(name):
+                    remember_remarks(node.store.root, remark.content.name, [remark])
+            new = []
+            for signed in records:
+                if signed.key in keys and node.store.names.get(signed.key, signed.record.name) != signed:
+                    with suppress(PolicyError):  # a newer one is here
+                        node.store.names.put(signed)
+                        new.append(signed)
+            return new
+
+        for signed in await for_asker(store):
+            node.names.changes.tell(signed)
+
+    async def _elect(self, name: str, of_asker: Sequence[SignedName]) -> frozenset[NodeKey]:
+        """Learns a name's owner as a lookup does, and returns its keys. No tracker may have the asker's records yet."""
+        rulings = self._node.rulings
+        heard = await Members.of(self._node.naming).signers(name)
+        ruling = await for_asker(rulings.of, name, Signers([*heard.records, *of_asker], heard.followed))
+        await for_asker(rulings.keep_owner, name, ruling)
+        return frozenset() if ruling.rivals else ruling.keys
 
     async def tidy(self, asker: Asker, wanted: messages.WantedTidy) -> Done:
-        """Handles `checkpoint-tidy`. The caller has decided, but this machine may have heard more since.
+        """Handles `checkpoint-tidy`. The caller has decided, but this machine checks that against its own rule.
 
-        Any member may pin. One that could not move the name frees nothing here; this node's own round does that.
+        Any member may pin, and may pass a mark on. One that could not move the name frees only what a mark names.
         """
-        name, saves = parse_name(wanted.book.name), self.saves
-        may_free = asker.key == self._node.key.public or await for_asker(self.accepts, name, asker.key)
+        node, name, saves = self._node, parse_name(wanted.book.name), self.saves
+        if wanted.records:
+            await self._follow(asker, name, wanted.records, wanted.remarks, ())
+        may_free = asker.key == node.key.public or await for_asker(accepts, node.rulings, name, asker.key)
         async with self._changing:
-            run = await for_asker(lambda: _run_of(saves.put_book(wanted.book), saves.notes(name)))
+            run = await for_asker(self._take_book, wanted.book)
             self.changes += 1
-            for save in (*wanted.versions, *wanted.killed) if may_free else ():
+            for save in (*wanted.versions, *wanted.killed):
                 state = await for_asker(saves.state, name, save)
-                has_committed = save in wanted.killed and (state.note or state.staged)
-                if not (state.is_busy or has_committed or run.is_pinned(save)):
+                is_wanted = may_free and not (save in wanted.killed and (state.note or state.staged))
+                fate = own_fate(_with_save(run, save, state), save)
+                if is_wanted if fate is None else not fate.stays:
                     await self._fetches.cancel(name, save)
                     await asyncio.to_thread(saves.remove, name, save)
                     # A deleted file keeps its space while it is open, in its swarm or as the next save's base.
-                    self._node.swarms.let_go_below(saves.folder(name, save), ())
-                    self._node.swarms.close_lost()
+                    node.swarms.let_go_below(saves.folder(name, save), ())
+                    node.swarms.close_lost()
         return Done()
 
+    def _take_book(self, book: Book) -> Run:
+        """Stores a book, without the marks that this machine does not obey. Returns what it then knows of the name."""
+        node, name = self._node, book.name
+        is_obeyed = cache(lambda key: accepts(node.rulings, name, key))
+        book = self.saves.put_book(
+            replace(book, removals=[each.line for each in book.marks if is_obeyed(each.key)])
+        )
+        records = newest_records(node.rulings, family_of(node.store, name))
+        return Run(
+            named=named_by(records[name].record) if name in records else None,
+            commits={},
+            pins={each.save: each for each in book.pins},
+            removed=book.removed,
+            revisions=revisions_of(records),
+        )
 
-def _run_of(book: Book, notes: list[Note]) -> Run:
-    """A run as this machine alone knows it."""
-    commits = {each.commit.save: each.commit for each in notes}
-    return Run(named=None, commits=commits, pins={each.save: each for each in book.pins})
+
+def _with_save(run: Run, save: str, state: Save) -> Run:
+    commits = {}
+    if state.note is not None:
+        commits[save] = state.note.commit
+    elif state.staged is not None and state.staged.commit.is_upload:
+        commits[save] = state.staged.commit
+    return replace(run, commits=commits, busy=frozenset([save] if state.is_busy else []))
+
+
+@cache
+def _boot() -> str:
+    """Containers share a kernel's boot id, and cloned machines a host name. Only both together mean one machine."""
+    return hashlib.sha256(f"{Owner.here('').boot} {socket.gethostname()}".encode()).hexdigest()[:16]

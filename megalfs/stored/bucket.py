@@ -16,11 +16,13 @@ import msgspec
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.web.s3 import PART_BYTES_MIN, Bucket, _parts_of
-from megalfs.engine.protocol.statements import STATEMENT_BYTES_MAX
+from megalfs.engine.protocol.statements import STATEMENT_BYTES_MAX, sign_statement
 from megalfs.errors import IntegrityError, MegalfsError, NotAuthorisedError, NotFoundError
-from megalfs.stored.core.lineage import STEP, Commit
-from megalfs.stored.fetching import Fetches
-from megalfs.stored.messages import File
+from megalfs.stored.copying import Copying, files_of
+from megalfs.stored.core.lineage import STEP, Commit, newest_of
+from megalfs.stored.fetching import LOST_S, Fetches
+from megalfs.stored.holders import Holders
+from megalfs.stored.messages import STATEMENT, File, Note
 from megalfs.stored.saves import Saves
 from megalfs.syntax.sources import Sources
 
@@ -83,6 +85,24 @@ class Milestones:
             files = [each for each in wanted if each.name not in here]
             sources = Sources(origins=(self._blobs.url,))
             errands.start(Fetches(node, saves).bring(commit.name, commit.save, files, sources)).result()
+
+    def bring_back(self, errands: Errands, oid: str, step: int | None, record: bytes) -> None:
+        """Stores a milestone in the cluster again, through this machine's node. A pin or the name must keep it."""
+        commits = self.commits(oid if step is None else f"{STEP}{step}")
+        if (commit := newest_of(each for each in commits if each.oid == oid)) is None:
+            raise NotFoundError(f"{self._blobs.url} no longer has the version {oid[:12]} of '{self._name}'")
+        node, files = errands.node, files_of(Oid.parse(oid), commit.tree_size, self.tree(commit).entries)
+        note = Note(sign_statement(node.key, STATEMENT, commit).line, [record], [])
+
+        async def secure() -> None:
+            holders = Holders(node, commit.name).of_one(commit.save, files.values(), node.key.public)
+            await holders.find()
+            await Copying(holders, commit.save, commit.copies).secure_some(files, wait_s=LOST_S)
+            await holders.tell(holders.machines, "follow", note)
+
+        with Saves(node.store, node.settings).lock(commit.name, commit.save):
+            self.download(errands, commit, files.values())
+            errands.start(secure()).result()
 
     def put_file(self, oid: Oid, size: int, blocks: Iterator[memoryview], *, saved_s: int) -> None:
         """Uploads a file of a milestone that was saved at `saved_s`, unless the bucket has a fresh object of it.

@@ -12,7 +12,7 @@ from megalfs.engine.swarm.asking import ask_all
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError, UsageError
 from megalfs.stored.bucket import Milestones
 from megalfs.stored.copying import files_of, tree_of, waiting
-from megalfs.stored.core.lineage import STEP, Commit, Named, named_commit, newest_of, versions_meant
+from megalfs.stored.core.lineage import STEP, Commit, Named, last_checkpoint, named_commit, versions_meant
 from megalfs.stored.core.placing import lost_files
 from megalfs.stored.holders import SOURCES_MAX, Holders, shown
 from megalfs.stored.messages import TREE, File, Note, flat_name
@@ -91,7 +91,7 @@ class Choice:
         if not self._wish.with_best or chosen.commit.best in {None, chosen.commit.save}:
             return chosen
         # Only the last commit spares its best version. That of an older one may be freed, so waiting would not help.
-        is_spared = chosen.commit == newest_of(self._holders.run.commits.values())
+        is_spared = chosen.commit == last_checkpoint(self._holders.run.commits.values())
         try:
             patience = waiting(self._wish.wait_s if is_spared else 0)
             return replace(chosen, best=await patience.run_async(lambda: self._best_of(chosen.commit)))
@@ -133,6 +133,8 @@ class Choice:
         run, missing = await self._holders.look_at_all(), list[str]()
         if run.named is None:
             await self._be_sure()
+        if self._wish.version and (whole := await self._meant_in_cluster()) is not None:
+            return whole
         stored = await asyncio.to_thread(self._bucket.commits, self._wish.version) if self._bucket else []
         commits = list(({each.save: each for each in stored} | dict(run.commits)).values())
         if run.named is not None and not self._wish.version and not named_commit(run.named, commits):
@@ -149,12 +151,23 @@ class Choice:
             hint += ", or pass fallback=True to restore the newest earlier version that is whole"
         raise TemporaryError(f"'{self._wish.name}' is not whole: {'; '.join(missing)}", hint=hint)
 
+    async def _meant_in_cluster(self) -> Chosen | None:
+        """The wanted revision, if the cluster has it whole. The bucket is then not asked."""
+        run = self._holders.run
+        meant = versions_meant(self._wish.version, run.current, run.commits.values())
+        if len({each.oid for each in meant}) != 1:
+            return None
+        found = await self._in_cluster(meant[0], skipped=[])
+        return found if isinstance(found, Chosen) else None
+
     def _candidates(
         self, named: Named | None, commits: Sequence[Commit], *, falls_back: bool
     ) -> list[Commit]:
         """The wanted version, and then those that may stand in for it."""
         name, revision = self._wish.name, self._wish.version
-        current = named_commit(named, commits) if named and not named.is_withdrawn else newest_of(commits)
+        current = (
+            named_commit(named, commits) if named and not named.is_withdrawn else last_checkpoint(commits)
+        )
         if revision:
             return [version_meant(name, revision, current, commits)]
         if named is None and current is None:
@@ -163,13 +176,15 @@ class Choice:
             raise NoVersionError(f"'{name}' is withdrawn", hint=f"megalfs versions {name} lists what is left")
         if not falls_back:
             return [current] if current else []
-        line = (each for each in commits if current is None or current.descends_from(each))
+        if current is None:
+            line = [each for each in commits if not each.is_upload]
+        else:
+            line = [each for each in commits if current.descends_from(each)]
         return sorted(line, key=lambda each: each.order, reverse=True)
 
     async def _be_current(self, commit: Commit) -> None:
         """Without a tracker, raises TemporaryError if a newer version may be out of this machine's reach."""
         holders, node = self._holders, self._holders.node
-        answered = {at for each in holders.machines.values() for at in (each.address, str(each.endpoint))}
         trackers = list(map(endpoint_of, node.settings.trackers))
         if not trackers or (await holders.members.everyone())[1]:
             return
@@ -181,7 +196,7 @@ class Choice:
             for each in sessions.values()
         ):
             why = "the tracker does not take this machine for a member"
-        elif len(silent := holders.peers - answered) >= max(2, commit.copies):
+        elif len(silent := holders.silent) >= max(2, commit.copies):
             why = f"no tracker answers, and neither do {shown(silent)}"
         else:
             return

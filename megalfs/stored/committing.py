@@ -19,6 +19,7 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.profile import AVERAGE_BYTES_MIN, Profile
 from megalfs.engine.names.member_signer import MemberSigner
 from megalfs.engine.net.socks import host_name
+from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.protocol.codec import CALL_BYTES_MAX
 from megalfs.engine.protocol.names import NameRecord, SignedName
 from megalfs.engine.protocol.remarks import sign_remark
@@ -28,8 +29,9 @@ from megalfs.engine.store.naming import store_signed
 from megalfs.errors import MegalfsError, PolicyError, TemporaryError
 from megalfs.stored.bucket import Milestones
 from megalfs.stored.copying import Copying, files_of, waiting
-from megalfs.stored.core.lineage import Commit, Named, Succession, Turn, save_id, succession
+from megalfs.stored.core.lineage import VERSIONS_MAX, Commit, Named, Succession, Turn, save_id, succession
 from megalfs.stored.core.placing import SPARES, copies_of, place
+from megalfs.stored.equal_files import EqualFiles
 from megalfs.stored.holders import Holders
 from megalfs.stored.messages import STATEMENT, TREE, File, Note, WantedHold, flat_name
 from megalfs.stored.saves import Saves
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
     from megalfs.engine.protocol.signing import SigningKey
 
 PROFILE = Profile.around(AVERAGE_BYTES_MIN)  # a rank that needs a part of a tensor fetches whole chunks
+BOOK_BYTES_MAX = CALL_BYTES_MAX * 3 // 4
 
 
 class Terms(Struct, frozen=True, kw_only=True):
@@ -99,9 +102,8 @@ async def check(
     """Looks at the run. Raises PolicyError unless this job may save its next version."""
     run = await holders.look()
     named = run.named
-    if (
-        named is None and terms.to and turn.seen is None and not terms.overwrite
-    ):  # a lost cluster may have had the run
+    if named is None and terms.to and turn.seen is None and not terms.overwrite:
+        # A lost cluster may have had the run.
         stored = await asyncio.to_thread(Milestones(terms.to, terms.name).commits, "")
         named = next((Named(each.seq, each.oid) for each in stored), None)
     commits = list(run.commits.values())
@@ -129,7 +131,7 @@ async def begin(node: PeerNode, intent: Intent) -> list[Share]:
         TemporaryError: too few machines answer.
     """
     terms, holders = intent.terms, intent.holders(node)
-    copying = Copying(holders, "", terms.copies, is_pinned=intent.about.is_milestone)
+    copying = Copying(holders, "", terms.copies)
 
     async def find_machines() -> None:
         await check(holders, terms, intent.turn, intent.about)
@@ -145,10 +147,11 @@ async def begin(node: PeerNode, intent: Intent) -> list[Share]:
 
     await waiting(terms.wait_s).run_async(find_machines)
     await tidy(holders, frees_killed=True)
-    for each in holders.machines.values():
-        if len(msgspec.msgpack.encode(each.survey)) > CALL_BYTES_MAX // 2:
-            hint = "unpin some, keep fewer, or let to= move the milestones to a bucket"
-            raise PolicyError(f"{each.name} holds too many versions and files of '{terms.name}'", hint=hint)
+    if len(holders.run.commits) >= VERSIONS_MAX:
+        hint = f"let to= move the milestones to a bucket, or unpin some and type: megalfs prune {terms.name} --keep N"
+        raise PolicyError(f"'{terms.name}' has {VERSIONS_MAX:,} versions, which is the limit", hint=hint)
+    if len(msgspec.msgpack.encode(holders.book)) > BOOK_BYTES_MAX:
+        raise PolicyError(f"'{terms.name}' has too many milestones", hint="go on under another name")
     machines = [
         replace(each, files=frozenset(str(at) for at, (key, _) in enumerate(intent.job) if key == each.key))
         for each in copying.takers()
@@ -184,13 +187,14 @@ async def add_file(node: PeerNode, name: str, share: Share, path: str, *, is_ear
 
 
 async def _add(node: PeerNode, name: str, share: Share, file_name: str, *, is_early: bool) -> File:
-    path = Saves(node.store, node.settings).folder(name, share.save) / file_name
+    saves = Saves(node.store, node.settings)
+    path = saves.folder(name, share.save) / file_name
     published = await asyncio.to_thread(publish, node.store, path, is_signed=True, profile=PROFILE)
-    await asyncio.to_thread(
-        node.store.checks.check_saved, published.oid, besides=path
-    )  # the node may serve a twin
     file = File(file_name, published.oid.raw, published.size)
-    if is_early:  # `commit` repeats a request that fails
+    await asyncio.to_thread(EqualFiles(node.store, saves).share, path.parent, [file])
+    if (
+        is_early and file.size > BULK_BYTES_MAX
+    ):  # `commit` repeats a request that fails, and sends small files together
         holders, wanted = Holders(node, name), WantedHold(name, share.save, [file], [share.source], wait_s=0)
         await asyncio.gather(*(holders.hold(each, wanted) for each in share.holders))
     return file
@@ -205,8 +209,8 @@ async def commit(node: PeerNode, intent: Intent, share: Share, entries: list[Tre
     """
     terms, name, saves = intent.terms, intent.terms.name, Saves(node.store, node.settings)
     await asyncio.to_thread(saves.write, name, share.save, TREE, Tree.of(entries).encode())
-    listing, holders = await _add(node, name, share, TREE, is_early=True), intent.holders(node)
-    copying = Copying(holders, share.save, terms.copies, is_pinned=intent.about.is_milestone)
+    listing, holders = await _add(node, name, share, TREE, is_early=False), intent.holders(node)
+    copying = Copying(holders, share.save, terms.copies)
     await holders.find()
     await copying.find_takers()
     await copying.secure(files := files_of(Oid(listing.oid), listing.size, entries), wait_s=terms.wait_s)

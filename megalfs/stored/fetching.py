@@ -1,7 +1,7 @@
 """Pulls files into the saves of this machine."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -12,11 +12,13 @@ from megalfs.engine.formats.sizes import size_text
 from megalfs.engine.names.lookup import Names
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.protocol.link import Link
 from megalfs.engine.publish.ingest import publish
 from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.options import PullOptions
 from megalfs.errors import MegalfsError, SpaceError
+from megalfs.stored.equal_files import EqualFiles
 from megalfs.stored.messages import TREE, File, Held
 from megalfs.stored.reading import verified_bytes
 
@@ -29,8 +31,8 @@ FILES_AT_ONCE = 8
 LOST_S = 15.0  # then the caller names other sources, or chooses another holder
 
 
-class _Fetch(Struct):
-    """The pull of one file of a save."""
+class _Batch(Struct, eq=False):
+    """The pull of one large file of a save, or of many small ones."""
 
     pulls: PullSet
     task: asyncio.Task[MegalfsError | None]
@@ -45,8 +47,9 @@ class Fetches:
 
     def __init__(self, node: PeerNode, saves: Saves) -> None:
         self._node, self._saves = node, saves
+        self._equal = EqualFiles(node.store, saves)
         self._tasks = Tasks()
-        self._fetches: dict[tuple[str, str], dict[str, _Fetch]] = {}
+        self._fetches: dict[tuple[str, str], dict[str, _Batch]] = {}
         self._turns = asyncio.Semaphore(FILES_AT_ONCE)
         self._coming_bytes = 0  # of the running copies, which the quota does not count yet
 
@@ -55,19 +58,27 @@ class Fetches:
         return {file for file, each in self._fetches.get((name, save), {}).items() if not each.task.done()}
 
     async def hold(
-        self, name: str, save: str, files: Sequence[File], sources: Sources, *, wait_s: float, is_copy: bool
+        self,
+        name: str,
+        save: str,
+        files: Sequence[File],
+        sources: Sources,
+        *,
+        wait_s: float,
+        is_copy: bool,
+        unchanged: Collection[str] = (),
     ) -> Held:
         """Begins the fetches that are not running, and waits. A failure is told once, and the next call tries again."""
-        names, here = {each.name for each in files}, await for_asker(self._saves.files, name, save)
+        names, here = {each.name for each in files}, set(await for_asker(self._saves.files, name, save))
         fetches = self._fetches.setdefault((name, save), {})
-        for file in (each for each in files if each.name not in here):
-            known = fetches.get(file.name)
-            if known is None or (known.task.done() and known.error is None):
-                fetches[file.name] = self._fetch(name, save, file, sources, is_copy=is_copy)
-        if own := [fetches[each].task for each in names & fetches.keys()]:
+        begun = {file for file, each in fetches.items() if not each.task.done() or each.error is not None}
+        for some in _batches([each for each in files if each.name not in here and each.name not in begun]):
+            batch = self._fetch(name, save, some, sources, is_copy=is_copy, unchanged=unchanged)
+            fetches |= {each.name: batch for each in some}
+        if own := {fetches[each].task for each in names & fetches.keys()}:
             await asyncio.wait(own, timeout=wait_s)
         lacking = names.difference(await for_asker(self._saves.files, name, save))
-        held = Held(len(lacking), sum(each.pulls.tally().bytes_fetched for each in fetches.values()))
+        held = Held(len(lacking), sum(each.pulls.tally().bytes_fetched for each in set(fetches.values())))
         for each in lacking & fetches.keys():
             if (error := fetches[each].error) is not None:
                 held.error, held.code = error.line[:1000], error.exit_code
@@ -79,54 +90,74 @@ class Fetches:
     async def bring(self, name: str, save: str, files: Sequence[File], sources: Sources) -> None:
         """Fetches files for this process, and raises the first error."""
         try:
-            for each in [self._fetch(name, save, file, sources, is_copy=False) for file in files]:
+            for each in [self._fetch(name, save, some, sources, is_copy=False) for some in _batches(files)]:
                 if (error := await each.task) is not None:
                     raise error
         finally:
             await self.close()
 
-    def _fetch(self, name: str, save: str, file: File, sources: Sources, *, is_copy: bool) -> _Fetch:
-        node, saves, oid = self._node, self._saves, Oid(file.oid)
+    def _fetch(
+        self,
+        name: str,
+        save: str,
+        files: Sequence[File],
+        sources: Sources,
+        *,
+        is_copy: bool,
+        unchanged: Collection[str] = (),
+    ) -> _Batch:
+        node, folder, is_one = self._node, self._saves.folder(name, save), len(files) == 1
         options = PullOptions(
-            dest=saves.folder(name, save) / file.name,
+            dest=folder / files[0].name if is_one else folder,
             sources=sources,
             force=True,
             wait_lost_s=LOST_S,
-            unedited=saves.directory,
+            unedited=self._saves.directory,
         )
-        pulls = PullSet(node, options, saves.folder(name, save), uses_lan=False)
-
-        def copy_tree() -> bool:
-            """Copies the list of files directly, if this root has it. A pull would unpack it into a directory."""
-            with suppress(MegalfsError):
-                return bool(
-                    publish(node.store, saves.write(name, save, TREE, verified_bytes(node.store, oid)))
-                )
-            return False
+        pulls = PullSet(node, options, folder, uses_lan=False)
 
         async def pull() -> MegalfsError | None:
+            size = 0
             async with self._turns:
                 try:
-                    self._coming_bytes += file.size
-                    left = (
-                        await asyncio.to_thread(saves.quota_left, node.settings.keep_quota)
-                        if is_copy
-                        else None
-                    )
-                    if left is not None and self._coming_bytes > left:
-                        raise SpaceError(f"only {size_text(left)} are left of keep_quota")
-                    await asyncio.to_thread(saves.create, name, save)
-                    if not (file.name == TREE and await asyncio.to_thread(copy_tree)):
-                        await pulls.run(
-                            [str(Link(oid=oid, name="part", size=file.size))], Names(node.naming, sources)
-                        )
+                    left = await asyncio.to_thread(self._take_from_disk, name, save, files, unchanged)
+                    if is_copy:
+                        size = await asyncio.to_thread(self._equal.new_bytes, left)
+                    self._coming_bytes += size
+                    if size:
+                        await self._check_quota()
+                    links = [
+                        str(Link(oid=Oid(each.oid), name="part" if is_one else each.name, size=each.size))
+                        for each in left
+                    ]
+                    if links:
+                        await pulls.run(links, Names(node.naming, sources))
+                        await asyncio.to_thread(self._equal.mend, folder, left)
                 except MegalfsError as error:
                     return error
                 finally:
-                    self._coming_bytes -= file.size
+                    self._coming_bytes -= size
             return None
 
-        return _Fetch(pulls, self._tasks.start(pull()))
+        return _Batch(pulls, self._tasks.start(pull()))
+
+    async def _check_quota(self) -> None:
+        left = await asyncio.to_thread(self._saves.quota_left, self._node.settings.keep_quota)
+        if left is not None and self._coming_bytes > left:
+            raise SpaceError(f"only {size_text(left)} are left of keep_quota")
+
+    def _take_from_disk(
+        self, name: str, save: str, files: Sequence[File], unchanged: Collection[str]
+    ) -> list[File]:
+        """Makes the save's folder, and fills in what needs no pull. Returns the other files. Blocks."""
+        store, folder = self._node.store, self._saves.create(name, save)
+        linked = self._equal.link(folder, [each for each in files if each.name in unchanged])
+        left = [each for each in files if each.name not in linked]
+        if left and left[0].name == TREE:  # a pull would unpack a list that this root knows into a directory
+            with suppress(MegalfsError):  # it does not have it
+                publish(store, self._saves.write(name, save, TREE, verified_bytes(store, Oid(left[0].oid))))
+                return []
+        return left
 
     async def cancel(self, name: str, save: str) -> None:
         """Stops the fetches of one save."""
@@ -138,3 +169,14 @@ class Fetches:
     async def close(self) -> None:
         """Stops all fetches."""
         await self._tasks.close()
+
+
+def _batches(files: Sequence[File]) -> list[list[File]]:
+    """Small files travel together. A pull of several refuses a name that begins with a dot."""
+    small, alone = [], []
+    for each in files:
+        if each.size <= BULK_BYTES_MAX and not each.name.startswith("."):
+            small.append(each)
+        else:
+            alone.append([each])
+    return [small, *alone] if small else alone

@@ -1,9 +1,8 @@
-"""Asks the machines that matter about one run: those of the job, the trackers, and the holders that these know."""
+"""Asks the machines that matter about one name: those of the job, the trackers, and the holders that these know."""
 
 import asyncio
 import hashlib
 import math
-import string
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -12,19 +11,21 @@ from typing import TYPE_CHECKING, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.engine.names.lookup import Names, WithdrawnError, newest
-from megalfs.engine.names.members import Members
+from megalfs.engine.names.lookup import Names, WithdrawnError, newest, resolve_revision
+from megalfs.engine.names.members import Members, Reply
 from megalfs.engine.protocol.endpoints import is_loopback
-from megalfs.engine.protocol.names import parse_name
+from megalfs.engine.protocol.names import SignedName, parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
-from megalfs.engine.protocol.revisions import step_of
+from megalfs.engine.protocol.remote_calls import RemoteCall
+from megalfs.engine.protocol.revisions import chooses_version
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError, UsageError
 from megalfs.stored import messages
-from megalfs.stored.answers import CheckpointAnswers
-from megalfs.stored.core.freeing import Run, merged
-from megalfs.stored.core.lineage import Named, newest_of
+from megalfs.stored.core.freeing import Run
+from megalfs.stored.core.lineage import Commit, Named, last_checkpoint
 from megalfs.stored.core.placing import Holder
-from megalfs.stored.messages import Book, Held, Note, Save, Survey, WantedHold, WantedTidy
+from megalfs.stored.messages import Book, File, Held, Note, Save, Survey, WantedHold, WantedSurvey, WantedTidy
+from megalfs.stored.records import accepts, family_of, named_by, newest_records, parsed_records, revisions_of
+from megalfs.stored.saves import Saves
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.sources import Sources, endpoint_of
 
@@ -57,6 +58,11 @@ class Machine(Struct, frozen=True):
         """The bytes that it may still take."""
         return math.inf if self.survey.room is None else self.survey.room
 
+    @property
+    def ids(self) -> set[str]:
+        """All its saves of the name."""
+        return {*self.survey.ids, *self.survey.saves}
+
     def save(self, save: str) -> Save:
         """What it has of a save."""
         return self.survey.saves.get(save) or Save()
@@ -68,35 +74,54 @@ class Holders:
     Attributes:
         machines: by key.
         run, notes: the result of the last `look`; the notes are by save.
+        book, records: what all of them know together. The records are those of the name and its revisions, by name.
         absence: why that has found no record of the name.
+        outdated: the machines of 0.3.0, which are not used, and whether each has saves.
     """
 
-    def __init__(
-        self, node: PeerNode, name: str, own: CheckpointAnswers | None = None, *, job: Iterable[str] = ()
-    ) -> None:
+    def __init__(self, node: PeerNode, name: str, *, job: Iterable[str] = (), is_round: bool = False) -> None:
         """
         Args:
-            own: answers for this node in its rounds.
             job: the addresses of the job's machines. They are preferred, and are awaited even if they are slow.
+            is_round: as in `WantedSurvey`.
         """
         self.node, self.name = node, name
         self.machines: dict[str, Machine] = {}
         self.run, self.notes = Run(named=None, commits={}), dict[str, Note]()
+        self.book, self.records = Book(name), dict[str, SignedName]()
         self.absence: MegalfsError | None = None
-        self._own, self._question = (
-            own or CheckpointAnswers(node),
-            messages.WantedSurvey(name, None, bool(own)),
-        )
+        self.outdated: dict[str, bool] = {}
+        self._saves = Saves(node.store, node.settings)
+        self._question = WantedSurvey(name, is_round=is_round, start="")
+        self._files: Collection[File] = ()
         self._job = set(endpoints_of(job))
         self._preferred: set[str] = set()
         self._asked: set[HostPort] = set()
         self._listed: list[HostPort] | None = None
-        self._book = Book(name)
+        self._own_book = Book(name)
+
+    def of_one(self, save: str, files: Collection[File], signer: NodeKey) -> Holders:
+        """The same machines, to be asked only about one save. Call `find` or `look_again` next, and never `look`.
+
+        Args:
+            signer: whose versions a machine must accept, if it takes copies.
+        """
+        one = Holders(self.node, self.name)
+        one.machines, one._asked, one._listed = dict(self.machines), set(self._asked), self._listed
+        one._own_book, one._files = self._own_book, files
+        one._question = replace(
+            self._question, only=save, oids=list({each.oid for each in files}), signer=signer.raw
+        )
+        return one
+
+    def prefer(self, keys: Iterable[str]) -> None:
+        """Gives the copies to some machines first."""
+        self._preferred = set(keys)
 
     @property
     def sources(self) -> Sources:
         """The machines that have answered, and the sources of the settings."""
-        having = sorted(self.machines.values(), key=lambda each: not each.survey.saves)
+        having = sorted(self.machines.values(), key=lambda each: not each.ids)
         endpoints = dict.fromkeys([*(each.endpoint for each in having), *self._job])
         return Sources(peers=tuple(endpoints)[:SOURCES_MAX]) | self.node.settings.sources
 
@@ -108,13 +133,27 @@ class Holders:
     @property
     def peers(self) -> set[str]:
         """The addresses of the holders that any machine knows."""
-        found = set(self._book.peers)
-        for each in self.machines.values():
-            notes = (save.note for save in each.survey.saves.values() if save.note)
-            found.update(
-                each.survey.book.peers if each.survey.book else (at for note in notes for at in note.peers)
-            )
-        return found
+        return {peer for each in self._books() for peer in each.peers}
+
+    @property
+    def silent(self) -> set[str]:
+        """Those of the `peers` that have not answered."""
+        return self.peers - {
+            at for each in self.machines.values() for at in (each.address, str(each.endpoint))
+        }
+
+    @property
+    def is_one_machine(self) -> bool:
+        """Whether one machine has answered, and no other holder is missed."""
+        return len({each.host for each in self.of_save("")}) == 1 and not self.silent
+
+    @property
+    def removed(self) -> set[str]:
+        """The saves that any machine knows to be pruned."""
+        return {save for each in self._books() for save in each.removed}
+
+    def _books(self) -> list[Book]:
+        return [self._own_book, *(each.survey.book for each in self.machines.values() if each.survey.book)]
 
     async def look(self) -> Run:
         """Asks the machines, and looks the name up. It asks all members if none has the name's version."""
@@ -131,14 +170,13 @@ class Holders:
         await self._conclude(self.run.named)
         return self.run
 
-    async def look_again(self, signer: NodeKey | None = None) -> Run:
+    async def look_again(self, *, going: Sequence[str] = ()) -> Run:
         """Asks the known machines again, but not for the name. One that does not answer is left out.
 
         Args:
-            signer: whose commits the machines are asked to accept from now on; at first it is this node.
+            going: as in `WantedSurvey`.
         """
-        if signer is not None:
-            self._question = replace(self._question, signer=signer.raw)
+        self._question = replace(self._question, going=list(going))
         endpoints, self.machines = [each.endpoint for each in self.machines.values()], {}
         await asyncio.gather(*(self._survey([each]) for each in endpoints))
         await self._conclude(self.run.named)
@@ -151,7 +189,7 @@ class Holders:
         await asyncio.gather(*(self._survey([each]) for each in self._job))
         self._preferred, settings = set(self.machines), self.node.settings
         with suppress(MegalfsError):  # keep_dir may be another user's
-            self._book = await asyncio.to_thread(self._own.saves.book, self.name)
+            self._own_book = await asyncio.to_thread(self._saves.book, self.name)
         await self._ask_on(
             [*self.node.own_addresses()[:1], *map(endpoint_of, settings.trackers), *settings.peers, *known]
         )
@@ -172,16 +210,39 @@ class Holders:
         while wanted := wanted.union(endpoints_of(self.peers)) - self._asked:
             await self._survey(wanted, is_optional=bool(self.machines))
 
+    async def _ask[Question: Struct, Found: Struct](
+        self,
+        endpoints: Iterable[HostPort],
+        call: RemoteCall[Question, Found],
+        wanted: Question,
+        *,
+        is_optional: bool = False,
+    ) -> list[Reply[Found]]:
+        members, own = Members.of(self.node.naming), self.node.calls.handler_of(call)
+        return await members.ask_each(endpoints, call, wanted, own, is_optional=is_optional)
+
     async def _survey(self, endpoints: Collection[HostPort], *, is_optional: bool = False) -> None:
         self._asked.update(endpoints)
-        for reply in await Members.of(self.node.naming).ask_each(
-            endpoints, messages.SURVEY, self._question, self._own.survey, is_optional=is_optional
-        ):
-            known = self.machines.get(str(reply.key))
-            if (
-                known is None or reply.found.is_lasting > known.survey.is_lasting
-            ):  # a root's tracker has its key too
-                self.machines[str(reply.key)] = Machine(reply.endpoint, reply.found)
+        replies = await self._ask(endpoints, messages.SURVEY, self._question, is_optional=is_optional)
+        await asyncio.gather(*map(self._take, replies))
+
+    async def _take(self, reply: Reply[Survey]) -> None:
+        """Adds a machine, once it has sent all pages."""
+        survey = reply.found
+        if self.name and survey.book is None:
+            self.outdated[escape_for_terminal(survey.machine)] = bool(survey.saves)
+            return
+        while survey.next:
+            question = replace(self._question, start=survey.next, oids=[], going=[])
+            pages = await self._ask([reply.endpoint], messages.SURVEY, question)
+            if not pages or "" < pages[0].found.next <= survey.next:
+                return
+            survey.saves |= pages[0].found.saves
+            survey.next = pages[0].found.next
+        known = self.machines.get(str(reply.key))
+        # A root's tracker has its node's key.
+        if known is None or (survey.is_lasting and not known.survey.is_lasting):
+            self.machines[str(reply.key)] = Machine(reply.endpoint, survey)
 
     async def _named(self) -> Named | None:
         """The name's record, as a pull finds it."""
@@ -198,88 +259,109 @@ class Holders:
         except (NotFoundError, TemporaryError) as error:
             self.absence = error
             return None
-        return Named(record.seq, str(record.oid), record.is_rollback, record.is_withdrawn)
+        return named_by(record)
 
     async def spelled(self, revision: str) -> str:
         """A step or digits as they are, and for a label or a channel its oid."""
-        if step_of(revision) is not None or not revision.strip(string.hexdigits):
+        name = f"{self.name}@{revision}"
+        if not revision or chooses_version(name):
             return revision
         names = Names(self.node.naming, self.node.settings.sources)
-        return str((await newest(parse_name(f"{self.name}@{revision}"), self.node.store, names)).record.oid)
+        return str((await resolve_revision(parse_name(name), self.node.store, names)).record.oid)
 
     async def _conclude(self, named: Named | None) -> None:
         """Joins the answers with what this root has, whose node may not run."""
         states = [pair for each in self.machines.values() for pair in each.survey.saves.items()]
+        self.book = await asyncio.to_thread(Book(self.name).joined, self._books())
+        self.records = await asyncio.to_thread(self._newest_records)
         notes = await asyncio.to_thread(self._accepted, [state.note for _, state in states], with_own=True)
         staged = await asyncio.to_thread(
             self._accepted, [state.staged for _, state in states], with_own=False
         )
-        notes += [
-            each for each in staged if named and (each.commit.seq, each.commit.oid) == (named.seq, named.oid)
-        ]
-        self.notes = {each.commit.save: each for each in notes}
-        last = newest_of(each.commit for each in notes)
+
+        def has_committed(commit: Commit) -> bool:
+            return commit.is_upload or (
+                named is not None and (commit.seq, commit.oid) == (named.seq, named.oid)
+            )
+
+        removed = self.book.removed
+        notes = [*(each for each in staged if has_committed(each.commit)), *notes]
+        self.notes = {each.commit.save: each for each in notes if each.commit.save not in removed}
+        last = last_checkpoint(each.commit for each in self.notes.values())
         if last is not None and (named is None or (last.seq, last.oid) > (named.seq, named.oid)):
             named = Named(last.seq, last.oid)
-        books = [self._book, *(each.survey.book for each in self.machines.values() if each.survey.book)]
         self.run = Run(
             named=named,
             commits={save: each.commit for save, each in self.notes.items()},
-            pins=merged(pin for each in books for pin in each.pins),
+            pins={each.save: each for each in self.book.pins},
             busy=frozenset(save for save, state in states if state.is_busy and not state.is_pinned),
             staged=frozenset(save for save, state in states if state.staged or state.note),
+            removed=removed,
+            revisions=revisions_of(self.records),
+            outdated=shown(name for name, has_saves in self.outdated.items() if has_saves),
         )
 
+    def _newest_records(self) -> dict[str, SignedName]:
+        lines = {line for each in self.machines.values() for line in each.survey.records}
+        heard = parsed_records(lines, self.name)
+        return newest_records(self.node.rulings, [*heard, *family_of(self.node.store, self.name)])
+
     def _accepted(self, notes: list[Note | None], *, with_own: bool) -> list[Note]:
-        accepts, found = cache(partial(self._own.accepts, self.name)), []
-        with suppress(MegalfsError):
-            notes += self._own.saves.notes(self.name) if with_own else []
+        """An upload's note counts under any key, since it chooses no version. So it outlasts a change of the owner."""
+        is_accepted, found = cache(partial(accepts, self.node.rulings, self.name)), []
+        if with_own and str(self.node.key.public) not in self.machines:
+            with suppress(MegalfsError):  # keep_dir may be another user's
+                notes += self._saves.notes(self.name)
         for note in filter(None, notes):
-            with suppress(MegalfsError):
-                if note.commit.name == self.name and accepts(note.signed.key):
+            with suppress(MegalfsError):  # a forged note counts as none
+                if note.commit.name == self.name and (note.commit.is_upload or is_accepted(note.signed.key)):
                     found.append(note)
         return found
 
     def of_save(self, save: str, *, with_coming: bool = False) -> list[Holder]:
         """The machines, as the rules of placing see them."""
-        return [
-            Holder(
+
+        def holder(key: str, machine: Machine) -> Holder:
+            survey, state, equal = machine.survey, machine.save(save), set(machine.survey.equal)
+            return Holder(
                 key=key,
-                host=each.survey.host or key,
-                rack=each.survey.rack,
-                files=frozenset([*each.save(save).files, *(each.save(save).coming if with_coming else ())]),
-                takes=each.survey.accepts and (each.survey.is_lasting or key in self._preferred),
-                is_preferred=key in self._preferred or (not self._job and save in each.survey.saves),
-                room=each.room,
+                host=survey.host or survey.boot or key,
+                rack=survey.rack,
+                files=frozenset([*state.files, *state.coming] if with_coming else state.files),
+                equal=frozenset(each.name for each in self._files if each.oid in equal),
+                takes=survey.accepts and (survey.is_lasting or key in self._preferred),
+                is_preferred=key in self._preferred or (not self._job and save in survey.saves),
+                room=machine.room,
             )
-            for key, each in self.machines.items()
-        ]
+
+        return [holder(*each) for each in self.machines.items()]
 
     def sources_of(self, save: str, files: Collection[str]) -> list[str]:
         """The addresses of the machines that have any of some files."""
         having = (each for each in self.machines.values() if not set(each.save(save).files).isdisjoint(files))
         return [each.address for each in having][:SOURCES_MAX]
 
+    def with_equal(self, file: File) -> list[str]:
+        """The addresses of the machines that have one of the files of `of_one`, for any version."""
+        return [each.address for each in self.machines.values() if file.oid in each.survey.equal][
+            :SOURCES_MAX
+        ]
+
     async def hold(self, endpoint: HostPort, wanted: WantedHold) -> Held:
         """Asks one machine to fetch files. A machine that does not answer counts as an error."""
-        replies = await Members.of(self.node.naming).ask_each(
-            [endpoint], messages.HOLD, wanted, self._own.hold
-        )
+        replies = await self._ask([endpoint], messages.HOLD, wanted)
         silence = Held(len(wanted.files), 0, f"{endpoint} does not answer", TemporaryError.exit_code)
         return replies[0].found if replies else silence
 
     async def tell(self, keys: Iterable[str], step: Literal["stage", "follow"], note: Note) -> set[str]:
         """Sends one step of a commit to some machines. Returns those that have done it."""
-        members, wanted = Members.of(self.node.naming), messages.WantedCommit(step, note)
-        asked = (
-            members.ask_each([self.machines[key].endpoint], messages.COMMIT, wanted, self._own.commit)
-            for key in keys
-        )
+        wanted = messages.WantedCommit(step, note)
+        asked = (self._ask([self.machines[key].endpoint], messages.COMMIT, wanted) for key in keys)
         return {str(reply.key) for replies in await asyncio.gather(*asked) for reply in replies}
 
     async def tidy(self, machine: Machine, wanted: WantedTidy) -> None:
         """Asks one machine to store a book and to free saves. One that misses it is asked in the next round."""
-        await Members.of(self.node.naming).ask_each([machine.endpoint], messages.TIDY, wanted, self._own.tidy)
+        await self._ask([machine.endpoint], messages.TIDY, wanted)
 
 
 def shown(names: Iterable[str]) -> str:
@@ -293,6 +375,6 @@ def endpoints_of(addresses: Iterable[str]) -> Sequence[HostPort]:
     """The valid ones among the addresses that other machines have named."""
     found = []
     for address in addresses:
-        with suppress(UsageError):
+        with suppress(UsageError):  # it is left out
             found.append(HostPort.parse(address))
     return found

@@ -1,9 +1,12 @@
 """Reads parts of a version's files, from this disk or from holders. Every byte is verified before it is handed out."""
 
+import asyncio
 import hashlib
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -11,7 +14,10 @@ import numpy as np
 import megalfs_ext
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX
 from megalfs.engine.disk.files import pread_into
+from megalfs.engine.publish.unpublishing import forget_files
+from megalfs.engine.pull.blob.blob import Pull
 from megalfs.engine.pull.blob.ranges import Ranges, trusted_holders
+from megalfs.engine.pull.request import PullRequest
 from megalfs.engine.store.verify import sha256_of_fd
 from megalfs.errors import IntegrityError, MegalfsError, TemporaryError, shortage
 from megalfs.syntax.hostport import HostPort
@@ -22,8 +28,10 @@ if TYPE_CHECKING:
     from megalfs.engine.chunk.tree import TreeEntry
     from megalfs.engine.cluster.errands import Errands
     from megalfs.engine.formats.ids import Oid
+    from megalfs.engine.node.node import PeerNode
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.store.open_blob import OpenBlob
+    from megalfs.engine.store.reasons import Reasons
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +67,25 @@ def verified_bytes(store: Store, oid: Oid) -> bytes:
     return content
 
 
+@asynccontextmanager
+async def borrowed(node: PeerNode, oid: Oid, size: int, reasons: Reasons) -> AsyncIterator[None]:
+    """Has a small blob in the store while the block runs. One that this machine lacks comes from the cluster."""
+    store, settings = node.store, node.settings
+    async with node.swarms.turn(oid):
+        with TemporaryDirectory(prefix="megalfs-") as directory, ExitStack() as stack:
+            await asyncio.to_thread(store.checks.check_saved, oid)
+            if not await asyncio.to_thread(store.holds, oid):
+                path = await asyncio.to_thread(Path(directory, str(oid)).resolve)
+                stack.callback(forget_files, store, {path: oid})
+                request = PullRequest(
+                    oid=oid, target=path, name=path.name, size=size, sources=settings.sources, reasons=reasons,
+                    is_secret=True, uses_lan=settings.discover,
+                )  # fmt: skip
+                node.access.scope.add([oid])
+                await Pull(node, request).run()
+            yield
+
+
 def read_file(
     errands: Errands, entry: TreeEntry, peers: Sequence[str], spans: Sequence[Span], *, wait_s: float
 ) -> Iterator[tuple[Span, memoryview]]:
@@ -79,7 +106,8 @@ def read_file(
         except MegalfsError as error:
             log.warning("%s", damage := error)
     try:
-        yield from spans_of(_from_peers(errands, entry, peers, runs[::-1], wait_s=wait_s)) if runs else ()
+        if runs:
+            yield from spans_of(_from_peers(errands, entry, peers, runs[::-1], wait_s=wait_s))
     except MegalfsError as error:
         if damage is None:
             raise
@@ -105,7 +133,7 @@ def _from_disk(store: Store, oid: Oid, runs: Sequence[Span]) -> Iterator[memoryv
 
 def _manifest_of(store: Store, oid: Oid) -> Manifest | None:
     for each in store.manifests.of(oid):
-        with suppress(MegalfsError):
+        with suppress(MegalfsError):  # the next one, or the SHA-256, stands in for a damaged manifest
             return store.manifests.load(each, oid)
     return None
 
@@ -126,7 +154,7 @@ def _read_run(blob: OpenBlob, manifest: Manifest | None, start: int, end: int) -
 
 def _damaged(store: Store, blob: OpenBlob) -> IntegrityError:
     """Also records the damage, so that this machine's node repairs it."""
-    with suppress(MegalfsError):
+    with suppress(MegalfsError):  # the reader needs the error even if the root is full
         store.checks.refute(blob.oid, blob.path)
     return IntegrityError(f"{str(blob.path)!r} is damaged on this disk")
 

@@ -1,7 +1,7 @@
-"""The saves of checkpoints on this machine's disk.
+"""The saves on this machine's disk.
 
 KEEP_DIR/.checkpoints/HASH OF THE NAME/
-    .book           the run's `Book`
+    .book           the name's `Book`
     SAVE/           the files that this machine has, and:
         .lock       locked while the save runs or is read
         .turn       on the coordinator's machine: the job, and when the save began
@@ -14,6 +14,7 @@ import hashlib
 import os
 import shutil
 import weakref
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
@@ -22,15 +23,15 @@ import msgspec
 
 from megalfs import on_disk
 from megalfs.engine.disk.files import write_atomic, write_new
+from megalfs.engine.disk.models_disk import disk_of
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.paths import entries, real_path
+from megalfs.engine.formats.ids import Oid
 from megalfs.engine.publish.unpublishing import forget_files
 from megalfs.engine.store.damage import CHECKPOINTS
 from megalfs.engine.store.state import FileState, place_state
 from megalfs.errors import MegalfsError
-from megalfs.keep.versions import disk_of
-from megalfs.stored.core.freeing import merged
-from megalfs.stored.messages import Book, Note, Save
+from megalfs.stored.messages import TREE, Book, Note, Save
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
@@ -112,7 +113,7 @@ class Saves:
     def has_earlier(self, name: str, turn: Turn) -> bool:
         """Whether a save of the job is running that began before its turn."""
         for save in self._uncommitted(name):
-            with suppress(OSError, ValueError):
+            with suppress(OSError, ValueError):  # only the coordinator's machine has a turn
                 job, began = (self.folder(name, save) / _TURN).read_text().split()
                 if job == turn.job and int(began) < turn.began and self.is_busy(name, save):
                     return True
@@ -138,22 +139,31 @@ class Saves:
 
     def _book_in(self, folder: Path) -> Book | None:
         """A run that 0.3.0 has stored has only notes. They also stand in for a damaged book."""
-        with suppress(OSError, msgspec.MsgspecError):
+        with suppress(OSError, msgspec.MsgspecError):  # the notes stand in
             return msgspec.json.decode((folder / _BOOK).read_bytes(), type=Book)
         notes = list(filter(None, (_read(save / _COMMIT) for save in self._entries(folder))))
-        return (
-            Book(notes[0].commit.name, sorted({peer for each in notes for peer in each.peers}))
-            if notes
-            else None
-        )
+        if not notes:
+            return None
+        return Book(notes[0].commit.name, sorted({peer for each in notes for peer in each.peers}))
 
     def ids(self, name: str) -> list[str]:
         """The saves of a name, committed or not."""
         return [each.name for each in self._entries(self.folder(name)) if each.name[0].isdigit()]
 
-    def notes(self, name: str) -> list[Note]:
-        """The commits of a name."""
-        return list(filter(None, (_read(self.folder(name, save) / _COMMIT) for save in self.ids(name))))
+    def notes(self, name: str, ids: Collection[str] | None = None) -> list[Note]:
+        """The commits of a name, or of some of its saves."""
+        saves = self.ids(name) if ids is None else ids
+        return list(filter(None, (_read(self.folder(name, save) / _COMMIT) for save in saves)))
+
+    def upload_of(self, name: str, oid: Oid) -> Note | None:
+        """The commit of an upload or a pin that has stored a version here."""
+        folder, removed = self.folder(name), self.book(name).removed
+        for place in self._store.index.each_place(oid):
+            if place.path.name == TREE and place.path.parent.parent == folder:
+                note = _read(place.path.with_name(_COMMIT))
+                if note is not None and note.commit.is_upload and note.commit.save not in removed:
+                    return note
+        return None
 
     def state(self, name: str, save: str) -> Save:
         """What this machine has of a save."""
@@ -177,8 +187,17 @@ class Saves:
         places = self._store.index.places_at_or_below(self.directory)
         return {place.path.parent.parent for _, place in places if place.is_suspect}
 
+    def freed_by(self, name: str, ids: Collection[str]) -> int:
+        """The bytes of the files that only some saves have."""
+        folders = {self.folder(name, save) for save in ids}
+        places = [place for _, place in self._store.index.places_at_or_below(self.directory)]
+        staying = {each.stamp.ino for each in places if each.path.parent not in folders}
+        return sum(
+            {each.stamp.ino: each.stamp.size for each in places if each.stamp.ino not in staying}.values()
+        )
+
     def quota_left(self, quota: int | None) -> int | None:
-        """What `keep_quota` leaves beside the kept names and the checkpoints; None without a quota."""
+        """What `keep_quota` leaves beside the kept names and the stored versions; None without a quota."""
         if quota is None:
             return None
         places = self._store.index.places_at_or_below(self.directory)
@@ -201,9 +220,11 @@ class Saves:
         return on_disk.is_dir(folder)
 
     def put_book(self, book: Book) -> Book:
-        """Takes a book's peers, and adds its pins to those that are here. Returns the result."""
+        """Takes a book's peers, and adds its pins and marks to those that are here. Returns the result."""
         known = self.book(book.name)
-        new = Book(book.name, book.peers, list(merged([*known.pins, *book.pins]).values()))
+        new = book.joined([known])
+        if new.removals:  # a holder that returns may find no other holder
+            self.create(book.name)
         if new != known and on_disk.is_dir(self.folder(book.name)):
             self.write(book.name, "", _BOOK, msgspec.json.encode(new))
         return new

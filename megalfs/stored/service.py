@@ -21,17 +21,11 @@ from megalfs.engine.node.http.local_routes import json_route
 from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import OwnNodeError
 from megalfs.errors import MegalfsError
-from megalfs.stored.answers import CheckpointAnswers
-from megalfs.stored.counting import (
-    CHECKPOINTS_PATH,
-    PIN_PATH,
-    WantedNames,
-    WantedPin,
-    all_counted,
-    pin,
-    step_meant,
-)
+from megalfs.stored.answers import HolderAnswers
+from megalfs.stored.counting import CHECKPOINTS_PATH, WantedNames, all_counted, step_meant
 from megalfs.stored.holders import Holders, endpoints_of
+from megalfs.stored.pinning import LABELLED_PATH, PIN_PATH, Labelled, WantedPin, keep_labelled, pin
+from megalfs.stored.pruning import PRUNE_PATH, WantedPrune, prune
 from megalfs.stored.tidying import is_short, repair, staying, tidy
 
 if TYPE_CHECKING:
@@ -51,7 +45,7 @@ class CheckpointService:
 
     def __init__(self, node: PeerNode) -> None:
         self._node = node
-        self._answers = CheckpointAnswers(node)
+        self._answers = HolderAnswers(node)
         self._answers.serve()
         node.calls.serve(STEP, partial(step_meant, node))
         self._tasks = Tasks()
@@ -68,6 +62,8 @@ class CheckpointService:
         return [
             json_route(CHECKPOINTS_PATH, Users.STEERING, WantedNames, self._counted),
             json_route(PIN_PATH, Users.STEERING, WantedPin, self._pin),
+            json_route(LABELLED_PATH, Users.STEERING, Labelled, self._labelled),
+            json_route(PRUNE_PATH, Users.STEERING, WantedPrune, self._prune),
         ]
 
     async def start(self) -> None:
@@ -85,6 +81,12 @@ class CheckpointService:
 
     async def _pin(self, _: web.Request, wanted: WantedPin) -> web.Response:
         return web.json_response(await pin(self._node, wanted))
+
+    async def _labelled(self, _: web.Request, wanted: Labelled) -> web.Response:
+        return web.json_response(await keep_labelled(self._node, wanted))
+
+    async def _prune(self, _: web.Request, wanted: WantedPrune) -> web.Response:
+        return web.json_response(await prune(self._node, wanted))
 
     async def _tick(self) -> None:
         if self._known is None:  # the other members may have started with this node
@@ -132,7 +134,7 @@ class CheckpointService:
         peers = self._node.peers
 
         async def instance_of(endpoint: HostPort) -> bytes:
-            with suppress(OwnNodeError):
+            with suppress(OwnNodeError):  # a book may have another address of this node
                 await peers.calls.ping(endpoint)
                 return (await peers.connect(endpoint.host, endpoint.port)).hello.instance
             return peers.instance
@@ -146,14 +148,16 @@ class CheckpointService:
 
     async def _round(self, name: str, *, may_move: bool) -> bool:
         """Returns whether nothing is left that another round could do."""
-        holders = Holders(self._node, name, self._answers)
+        holders = Holders(self._node, name, is_round=True)
         await holders.look()
         await tidy(holders)
         own, is_settled = holders.machines.get(str(self._node.key.public)), True
-        for commit in staying(holders) if own else ():
-            assert own is not None
-            is_working = commit.save in holders.notes and await repair(
-                holders, commit, own, may_move=may_move
-            )
-            is_settled &= not is_working and (may_move or not is_short(holders, commit))
+        if own is None:
+            return True
+        for commit in staying(holders):
+            if commit.save not in holders.notes:  # its holders have just fallen silent
+                continue
+            is_working = await repair(holders, commit, own, may_move=may_move)
+            if is_working or (not may_move and is_short(holders, commit)):
+                is_settled = False
         return is_settled

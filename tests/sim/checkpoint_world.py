@@ -1,4 +1,4 @@
-"""Machines that save checkpoints by the rules of `stored/core/`. A save pauses after each of its steps.
+"""Machines that save checkpoints and take uploads by the rules of `stored/core/`. A save pauses after each step.
 
 The world also keeps the truth that no machine has: each version's parent, and every word that a person has said.
 """
@@ -8,7 +8,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from megalfs.stored.core.freeing import Pin, Run, fates, merged
+from megalfs.stored.core.freeing import Pin, Run, fates, merged, pruned
 from megalfs.stored.core.lineage import Commit, Named, Turn, save_id, succession
 from megalfs.stored.core.placing import Holder, copies_of, place
 
@@ -27,6 +27,8 @@ class Machine:
     pins: dict[str, Pin] = field(default_factory=dict)
     named: Named | None = None
     busy: set[str] = field(default_factory=set)
+    removed: set[str] = field(default_factory=set)
+    labels: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass
@@ -43,7 +45,7 @@ class CheckpointWorld:
         self.committed = {}
         self.parents = {}
         self.given_up = 0  # a person's word has given up the versions up to this seq
-        self.pinned, self.unpinned = set(), set()
+        self.pinned, self.unpinned, self.labelled, self.removed = set(), set(), set(), set()
         for _ in range(count):
             self.join()
 
@@ -61,9 +63,13 @@ class CheckpointWorld:
 
     def look(self, machines):
         records = [each.named for each in machines if each.named]
+        removed = frozenset().union(*(each.removed for each in machines))
+        commits = {save: commit for each in machines for save, commit in each.commits.items()}
         return Run(
+            removed=removed,
+            revisions={oid: label for each in machines for oid, label in each.labels.items()},
             named=max(records, key=lambda each: (each.seq, each.oid), default=None),
-            commits={save: commit for each in machines for save, commit in each.commits.items()},
+            commits={save: commit for save, commit in commits.items() if save not in removed},
             pins=merged(pin for each in machines for pin in each.pins.values()),
             busy=frozenset().union(*(each.busy for each in machines)),
             staged=frozenset().union(*(each.staged for each in machines)),
@@ -102,8 +108,8 @@ class CheckpointWorld:
     def tidy(self, machines, **how):
         run = self.look(machines)
         for each in machines:
-            each.pins = dict(run.pins)
-            for save, fate in fates(run, list(each.files), now=self.now, **how).items():
+            each.pins, each.removed, each.labels = dict(run.pins), set(run.removed), dict(run.revisions)
+            for save, fate in fates(run, list(each.files), **how).items():
                 if not fate.stays:
                     del each.files[save]
                     each.commits.pop(save, None)
@@ -147,7 +153,7 @@ class CheckpointWorld:
             run, found = follows()
             if copies_of(len(job.ranks), self.holders(near, save)) < COPIES or found.refusal:
                 return
-            assert overwrite or run.named is None or run.named.oid == self.committed[job.state].oid
+            assert overwrite or run.current is None or run.named.oid == self.committed[job.state].oid
             commit = Commit(
                 name="run", save=save, oid=self.nonce() * 8, tree_size=1, files=len(job.ranks), size=1, copies=COPIES,
                 seq=self.next_seq(first), job=turn.job, branch=turn.branch, began=turn.began,
@@ -163,6 +169,35 @@ class CheckpointWorld:
             self.tidy(self.near(first))
         finally:
             first.busy.discard(save)
+
+    def upload(self, machine):
+        near, seq = self.near(machine), self.next_seq(machine)
+        commit = Commit(
+            name="run", save=save_id(seq, self.nonce()), oid=self.nonce() * 8, tree_size=1, files=1, size=1,
+            copies=COPIES, seq=seq, branch=self.nonce(), is_milestone=True, is_upload=True,
+        )  # fmt: skip
+        machine.files[commit.save] = {"0"}
+        self.copy(near, commit.save)
+        self.committed[commit.save], self.parents[commit.save] = commit, None
+        self.given_up = max(self.given_up, seq)  # a job that restores it passes over the run's checkpoints
+        self.tell(near, Named(seq, commit.oid), commit)
+        return commit.save
+
+    def label(self, machine, commit):
+        machine.labels[commit.oid] = f"v{len(self.labelled)}"
+        self.labelled.add(commit.save)
+        self.tidy(self.near(machine))
+
+    def prune(self, machine, *, keep=None, commit=None):
+        run = self.look(near := self.near(machine))
+        going = (
+            {commit.save} if commit else {save for save, fate in pruned(run, keep).items() if not fate.stays}
+        )
+        for save in going:
+            assert commit or not (run.commits[save].oid in run.revisions or run.is_pinned(save))
+        machine.removed |= going
+        self.removed |= going
+        self.tidy(near)
 
     def repair(self, machine):
         """A node's round."""
@@ -196,8 +231,10 @@ class CheckpointWorld:
     def must_stay(self, save):
         """Why no rule and no word lets a version go; "" if one does."""
         named = self.look(self.machines).named
-        if save in self.pinned:
-            return "it is pinned"
+        if save in self.removed:
+            return ""
+        if save in self.pinned or save in self.labelled or self.committed[save].is_upload:
+            return "it is pinned, labelled or uploaded"
         if self.committed[save].oid == named.oid:
             return "it is the name's version"
         is_old = any(save in self.line(each)[self.keep :] for each in self.committed)

@@ -54,7 +54,7 @@ class Crowd(AsyncExitStack):
         home = self.directory / name
         return await self.enter_async_context(
             running(
-                home, services=[keeper(home / "hub"), CheckpointService], follow_cluster=True,
+                home, services=[keeper(home / "hub"), CheckpointService], follow_cluster=True, host=name,
                 cluster_secret=str(self.directory / "secret"), **settings,
             )
         )  # fmt: skip

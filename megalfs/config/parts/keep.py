@@ -51,13 +51,20 @@ class Subscriptions(Part, frozen=True):
         int | None,
         Form(optional(parse_bytes), size_text, decimals=6),
         Mark.CHANGEABLE,
-        """Bytes that kept names and the copies of checkpoints may use in keep_dir. "": no quota. Kept names never use
+        """Bytes that kept names and stored versions may use in keep_dir. "": no quota. Kept names never use
         the last 5% of the disk.""",
     ] = None
+    copies: Annotated[
+        int,
+        Meta(ge=1, le=64),
+        Mark.CHANGEABLE,
+        """How many machines hold each file of a version that this node uploads or pins. With fewer machines, one copy
+        is enough until the repair makes more. Checkpoints have their own `copies=`.""",
+    ] = 2
     keep_reread: Annotated[
         Duration,
         Mark.CHANGEABLE,
-        """The node reads each file of its kept names and checkpoints again within this time, at 8 to 100 MB/s, and
+        """The node reads each file of its kept names and stored versions again within this time, at 8 to 100 MB/s, and
         replaces those that the disk has damaged. "0s": never.""",
     ] = 7 * 86400.0
     keep_grace: Annotated[

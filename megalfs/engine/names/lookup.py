@@ -26,11 +26,11 @@ from megalfs.engine.names.refusal import (
     contested,
     unaccepted,
 )
-from megalfs.engine.names.steps import WantedStep
+from megalfs.engine.names.steps import Step, WantedStep
 from megalfs.engine.net.lan import no_neighbours
 from megalfs.engine.net.web.s3 import Bucket
 from megalfs.engine.protocol.link import HF_SCHEME
-from megalfs.engine.protocol.names import SignedName
+from megalfs.engine.protocol.names import SignedName, main_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.protocol.remarks import Remark, read_remark
 from megalfs.engine.protocol.revisions import chooses_version, split_revision, step_of
@@ -119,7 +119,8 @@ async def resolve_revision(
 ) -> SignedName:
     """The record of the version that `NAME` or `NAME@REV` means. Every command and function resolves a name here.
 
-    Arguments and errors are those of `newest`. For digits or a step, the result is a record of NAME.
+    Arguments and errors are those of `newest`. For digits or a step, the result is a record of NAME, or of the
+    channel for which that version was stored.
     """
     if not chooses_version(name):
         return await newest(name, store, names, is_polling=is_polling, has_fallback=has_fallback)
@@ -148,11 +149,21 @@ async def _version_meant(
             )
         return meant[-1]
     records += saved or ()
+    records.sort(key=lambda each: each.record.name == current.record.name)  # the name's own record prevails
     found = {each.record.oid: each for each in records if str(each.record.oid).startswith(revision.lower())}
     if len(found) != 1:
         what = "more than one version" if found else "no version"
         raise UnknownVersionError(f"{what} of '{shown}' begins with {revision}", hint=hint)
     return found.popitem()[1]
+
+
+async def buckets_of(name: str, signed: SignedName, names: Names) -> tuple[str, ...]:
+    """The buckets that have what `NAME@REV` or a rollback means, if it is a milestone that has left the cluster."""
+    record = signed.record
+    if not record.is_shared or (main_name(name) == name and not record.is_rollback):
+        return ()
+    steps = await names.members.steps(WantedStep(main_name(name), str(record.oid)))
+    return tuple({each.bucket for each in steps if each.bucket.startswith(S3_SCHEME)})
 
 
 async def refuse_few_digits(name: str, current: SignedName, store: Store, names: Names) -> None:
@@ -176,14 +187,21 @@ async def _versions_of(
     name, saved = current.record.name, None
     records = [current, *await asyncio.to_thread(known_records, store, name)]
     remarks = [each.content for each in await asyncio.to_thread(read_remarks, store.root, name)]
+    steps: list[Step] = []
     if not names.naming.cluster.is_alone:
         asking = ask_members(name) if ask_members else names.members.histories(WantedHistory(name))
         replies, steps = await asyncio.gather(asking, names.members.steps(WantedStep(name, revision)))
         records += [signed for each in replies for signed in each.found.signed(name)]
         with suppress(MegalfsError):
             remarks += [read_remark(line).content for each in replies for line in each.found.remarks]
-        if any(each.is_checkpoint for each in steps):
-            saved = [SignedName.parse(line, name=name) for each in steps for line in each.records]
+    elif ask_members is not None:  # this root's node may store more versions than the history has
+        steps = await Members(names.naming, Sources()).steps(WantedStep(name, revision))
+    stored = [SignedName.parse(line) for each in steps for line in each.records]
+    stored = [each for each in stored if name in {each.record.name, main_name(each.record.name)}]
+    if any(each.is_checkpoint for each in steps):
+        saved = stored
+    else:
+        records += stored
     ruling = await asyncio.to_thread(names.naming.rulings.of, name)
     keys = set(names.followed or {current.key, *ruling.keys})
     if ruling.is_shared and not names.followed:  # its earlier versions may have the key of an ended secret

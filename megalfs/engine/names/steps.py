@@ -1,4 +1,4 @@
-"""Asks a member which version of a checkpoint a step or some digits mean. Only its holders know its ancestors."""
+"""Asks a member which stored version a step or some digits mean. Only its holders know its ancestors."""
 
 from typing import Annotated
 
@@ -15,10 +15,16 @@ class WantedStep(Struct):
 
 
 class Step(Struct):
-    """The signed records of the versions that are meant, and that machines still have."""
+    """The signed records of the versions that are meant, and that machines or a bucket still have.
+
+    Attributes:
+        is_checkpoint: the name has checkpoints, so only its holders know what a step means.
+        bucket: the URL of the one that has the version, if the cluster does not.
+    """
 
     is_checkpoint: bool
     records: list[bytes] = []
+    bucket: Annotated[str, Meta(max_length=1024)] = ""
 
 
 STEP = RemoteCall("checkpoint-step", WantedStep, Step, Callers.MEMBERS)

@@ -10,6 +10,8 @@ SERVER_CHARS_MAX = 255
 SERVERS_MAX = 64  # of one name on one machine
 type HookState = Literal["", "running", "failed"]
 
+KEPT_VERSIONS = ".versions"  # in a directory of models, beside the links to them
+
 
 class Trouble(Struct, frozen=True):
     """A problem of the machine itself, with a hint on how to fix it."""

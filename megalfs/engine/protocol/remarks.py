@@ -44,6 +44,11 @@ def parse_message(text: str) -> str:
     return text.encode(errors="replace").decode()
 
 
+def clean_message(text: str) -> str:
+    """Makes a message of another program's text."""
+    return parse_message("".join(filter(str.isprintable, text))[:MESSAGE_CHARS_MAX])
+
+
 def parse_step(step: int | None) -> int | None:
     """Checks a step, which may be a number of numpy or torch; raises UsageError."""
     with suppress(TypeError):

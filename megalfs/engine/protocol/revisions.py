@@ -5,6 +5,7 @@ signers then refuse to move it. Digits and steps have no record: they choose amo
 """
 
 import re
+import shlex
 
 from megalfs.engine.protocol.names import main_name, parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
@@ -41,7 +42,18 @@ def label_name(name: str, label: str) -> str:
     return found
 
 
+def in_place_warning(label: str) -> str:
+    """What a person must know of `NAME@LABEL`, if its files are served in place."""
+    shown = escape_for_terminal(label)
+    return f"{shown} is served in place, so overwriting its files ends it; megalfs pin {shlex.quote(shown)} stores it"
+
+
 def waiting_name(name: str) -> str:
     """The channel that holds an unfinished upload to a name, or to a channel of it."""
     main, channel = split_revision(name)
     return f"{main}@waiting-{channel}" if channel else f"{main}@waiting"
+
+
+def is_waiting(channel: str) -> bool:
+    """Whether a channel is one of `waiting_name`."""
+    return channel.partition("-")[0] == "waiting"

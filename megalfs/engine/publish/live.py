@@ -173,13 +173,6 @@ def remove_newest(store: Store, name: str, oid: Oid) -> None:
             _remove(store, found)
 
 
-def remove_snapshots(store: Store, name: str) -> None:
-    """Removes all snapshots of a name."""
-    with locked(directory := directory_of(store.root, name)):
-        for snapshot in snapshots_in(directory):
-            _remove(store, snapshot)
-
-
 def sent_ages(store: Store, name: str) -> dict[Oid, float]:
     """For each version of a name that was sent lately, the seconds since then."""
     now = time.time()  # noqa: TID251 - compared with the times of files

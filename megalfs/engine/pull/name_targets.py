@@ -8,7 +8,7 @@ from pathlib import Path
 from megalfs import on_disk
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.names.lookup import SHORT_OID, Names, UnknownVersionError, resolve_revision
+from megalfs.engine.names.lookup import SHORT_OID, Names, UnknownVersionError, buckets_of, resolve_revision
 from megalfs.engine.names.owning import remember
 from megalfs.engine.names.refusal import (
     UnacceptedError,
@@ -204,7 +204,9 @@ async def _from_name(text: str, store: Store, names: Names) -> Wanted:
         size=record.size,
         manifest=record.manifest,
         kind=record.kind,
-        sources=Sources(keys=frozenset([signed.key] if is_trusted else [])),
+        sources=Sources(
+            keys=frozenset([signed.key] if is_trusted else []), origins=await buckets_of(text, signed, names)
+        ),
         source=f"{BY_NAME}{name}",
         note=f"{escape_for_terminal(name)} is {record.oid}, signed by {signed.key} (seq {record.seq})",
     )

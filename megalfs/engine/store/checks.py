@@ -93,8 +93,8 @@ class Checks:
     def check_saved(
         self, oid: Oid, *, besides: Path | None = None, progress: Callable[[int], None] | None = None
     ) -> None:
-        """Hashes the file from which a blob would be read, if it is a checkpoint's; and the next, if it is damaged."""
-        from megalfs.engine.store.verify import stamp_holding
+        """Hashes the file from which a blob would be read, if it is a stored one; and the next, if it is damaged."""
+        from megalfs.engine.store.verify import has_bytes
 
         def is_whole(place: Place) -> bool:
             return place_state(place, place.stamp.size, may_wait=False) is FileState.WHOLE
@@ -102,9 +102,8 @@ class Checks:
         for place in filter(is_whole, self._index.each_place(oid)):
             if place.path == besides or CHECKPOINTS not in place.path.parts:
                 return
-            with suppress(OSError):
-                if stamp_holding(place.path, oid, progress=progress):
-                    return
+            if has_bytes(place.path, oid, progress=progress):
+                return
             if is_whole(place):
                 self.refute(oid, place.path)
 

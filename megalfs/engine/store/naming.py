@@ -216,12 +216,19 @@ class Signer:
         if not is_withdrawn:
             self._check_revision(store, meaning.name)
         if self._label and not is_withdrawn:
-            label = label_name(meaning.name, self._label)
-            if others := {each.record.oid for each in self.history(store, label)[0]} - {meaning.oid}:
-                shown = f"the label '{escape_for_terminal(label)}' is the version {str(min(others))[:12]}"
-                raise PolicyError(f"{shown}, and never moves", hint="choose another label")
-            self._sign(store, replace(meaning, name=label), is_withdrawn=False, send=send)
+            self.give_label(store, meaning, send)
         return self._sign(store, meaning, is_withdrawn=is_withdrawn, send=send)
+
+    def give_label(
+        self, store: Store, meaning: NameRecord, send: Callable[[SignedName], None] | None = None
+    ) -> SignedName:
+        """Signs only this signer's label for a version. Raises PolicyError if that would move it."""
+        self._check_revision(store, main_name(meaning.name))
+        label = label_name(meaning.name, self._label)
+        if others := {each.record.oid for each in self.history(store, label)[0]} - {meaning.oid}:
+            shown = f"the label '{escape_for_terminal(label)}' is the version {str(min(others))[:12]}"
+            raise PolicyError(f"{shown}, and never moves", hint="choose another label")
+        return self._sign(store, replace(meaning, name=label), is_withdrawn=False, send=send)
 
     def history(self, store: Store, name: str) -> tuple[list[SignedName], list[Remark]]:
         """The known records and remarks of a name."""

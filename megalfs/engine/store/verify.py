@@ -160,6 +160,19 @@ def stamp_holding(
         os.close(fd)
 
 
+def has_bytes(path: Path, oid: Oid, *, progress: Callable[[int], None] | None = None) -> bool:
+    """As `stamp_holding`, for a file that nobody edits. It may gain or lose hard links while it is read."""
+    try:
+        with os.fdopen(open_regular(path), "rb") as file:
+            return sha256_of_fd(file.fileno(), progress=progress)[0] == oid.raw
+    except ChangedError:
+        return False
+    except OSError as error:
+        if (lack := shortage(error)) is not None:
+            raise lack from error
+        return False
+
+
 def holds_blob(
     path: Path, blob: Blob, manifest: Manifest | None, progress: Callable[[int], None] | None = None
 ) -> tuple[Stamp, bool] | None:

@@ -1,27 +1,27 @@
 """Resolves the id and the revision of a model to a version of a published name, and reads its list of files."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import ExitStack, asynccontextmanager, suppress
-from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, NoReturn
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from itertools import dropwhile
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
+from megalfs.engine.cluster.signers import signer_for
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.names.histories import WantedHistory
 from megalfs.engine.names.lookup import Names, WithdrawnError, resolve_revision
-from megalfs.engine.names.settling import FIRST_START_S
+from megalfs.engine.names.refusal import UnsureError
+from megalfs.engine.names.settling import RESTART_S
 from megalfs.engine.net.lan import no_neighbours
+from megalfs.engine.net.retries import Patience, Retries
+from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.protocol.names import main_name, parse_name
 from megalfs.engine.protocol.remarks import read_remark
-from megalfs.engine.protocol.revisions import chooses_version, split_revision
-from megalfs.engine.publish.unpublishing import forget_files
-from megalfs.engine.pull.blob.blob import Pull
-from megalfs.engine.pull.request import PullRequest
+from megalfs.engine.protocol.revisions import chooses_version, is_waiting, split_revision
 from megalfs.engine.store.name_history import read_remarks
 from megalfs.engine.store.reasons import CLUSTER, NO_SHARE, PUBLIC, Reasons
 from megalfs.engine.swarm.calls import OwnNodeError
@@ -29,6 +29,8 @@ from megalfs.errors import MegalfsError, NotFoundError, TemporaryError, UsageErr
 from megalfs.hub.client import SMALL_BYTES_MAX, Hub
 from megalfs.hub.core.owners import is_reserved
 from megalfs.hub.core.values import Commit, HfFile, HfRepo
+from megalfs.stored.reading import borrowed
+from megalfs.stored.saves import Saves
 from megalfs.syntax.sources import endpoint_of
 
 if TYPE_CHECKING:
@@ -39,10 +41,25 @@ if TYPE_CHECKING:
 MAIN = "main"
 COMMIT_DIGITS = 40
 THE_CLUSTER = "the cluster"  # stands for the URL in messages, and leads nowhere
+OFFERED_MAX = 100_000
+# A tracker that has just started is sure of all names after this time.
+_SETTLING = Patience(RESTART_S + 5, pause_s_max=0.5)
+
+type VersionsOf = Callable[
+    [str, str], Awaitable[dict[str, Any]]
+]  # what `megalfs versions` shows of a name and digits
 
 
 class UnknownRevisionError(NotFoundError):
     """A name is published, but has no such revision."""
+
+
+class HubRefusalError(UsageError):
+    """A refusal for which clients expect a certain status, and perhaps a code."""
+
+    def __init__(self, status: int, text: str, code: str = "") -> None:
+        super().__init__(text)
+        self.status, self.code = status, code
 
 
 class Model(Struct, frozen=True):
@@ -51,11 +68,14 @@ class Model(Struct, frozen=True):
     Attributes:
         files: by path. Each has its oid, as the Hub's large files have.
         reasons: for new copies of the files, so that they keep the name's readers.
+        seq: that of its record, in seconds since 1970.
     """
 
     oid: Oid
     files: dict[str, HfFile]
     reasons: Reasons
+    executables: frozenset[str] = frozenset()
+    seq: int = 0
 
     @property
     def commit(self) -> str:
@@ -108,15 +128,32 @@ def revision_name(name: str, revision: str) -> str:
 
 
 class Models:
-    """The models of one node. Owned by the event loop."""
+    """The models of one node. Owned by the event loop.
 
-    def __init__(self, node: PeerNode, listed: Callable[[], Awaitable[Iterable[str]]] | None = None) -> None:
+    Attributes:
+        empty: the repositories and branches that clients have created here, and that have no commit yet.
+        offered: the sizes of the blobs that clients have lately asked about. A commit may copy them.
+    """
+
+    def __init__(
+        self,
+        node: PeerNode,
+        listed: Callable[[], Awaitable[Iterable[str]]] | None = None,
+        versions: VersionsOf | None = None,
+    ) -> None:
         """
         Args:
             listed: asks all members for the names of their directories.
         """
-        self._node = node
-        self._listed = listed
+        self._node, self._listed, self._versions = node, listed, versions
+        self.empty: set[tuple[HfRepo, str]] = set()
+        self.offered: dict[str, int] = {}
+
+    def offer(self, files: Iterable[HfFile]) -> None:
+        """Adds to `offered`."""
+        if len(self.offered) > OFFERED_MAX:
+            self.offered.clear()
+        self.offered |= {each.etag: each.size for each in files}
 
     def spellings(self, repo: HfRepo) -> list[str]:
         """The names that an id may mean: its owner as `hub_owners` spells it, and as it was typed."""
@@ -133,29 +170,61 @@ class Models:
             UnknownRevisionError, NotFoundError: the revision, or the name, is not published.
             MegalfsError: as `resolve_revision`.
         """
-        for name in (names := self.spellings(repo)):
-            with suppress(NotFoundError, WithdrawnError):
+        names = self.spellings(repo)
+        for name in names:
+            with suppress(NotFoundError, WithdrawnError):  # the next spelling may be it
                 return await self._resolve(revision_name(name, revision))
-        for name in names if revision != MAIN else ():
-            if chooses_version(f"{name}@{revision}"):  # it may be a version of a channel
-                for channel in await self.revisions(name):
-                    if str((record := await self._resolve(f"{name}@{channel}")).oid).startswith(revision):
-                        return record
-            with suppress(NotFoundError, WithdrawnError):
-                await self._resolve(name)
-                break
-        else:
-            hint = f"megalfs publish DIRECTORY --name {names[0]}"
-            raise NotFoundError(f"the cluster has no model {repo.name}", hint=hint)
-        raise UnknownRevisionError(f"{name} has no revision {revision!r}", hint=f"megalfs versions {name}")
+        if revision != MAIN:
+            for name in names:
+                if record := await self._version_of_a_channel(name, revision):
+                    return record
+                if (repo, MAIN) in self.empty or await self.published(name) is not None:
+                    raise UnknownRevisionError(
+                        f"{name} has no revision {revision!r}", hint=f"megalfs versions {name}"
+                    )
+        hint = f"megalfs publish DIRECTORY --name {names[0]}"
+        raise NotFoundError(f"the cluster has no model {repo.name}", hint=hint)
 
-    async def confirmed(self, name: str) -> Oid | None:
-        """The version of a name or channel, for a commit to build on; None if it is absent or withdrawn.
+    async def _version_of_a_channel(self, name: str, revision: str) -> NameRecord | None:
+        if chooses_version(f"{name}@{revision}"):
+            for channel in await self.revisions(name):
+                record = await self.published(f"{name}@{channel}")
+                if record is not None and str(record.oid).startswith(revision):
+                    return record
+        return None
+
+    async def published(self, name: str) -> NameRecord | None:
+        """The record of a name, channel or label; None if it is absent or withdrawn. It waits for a new tracker."""
+        with suppress(NotFoundError, WithdrawnError):  # that is the answer
+            return await Retries(_SETTLING, is_passing=_is_starting).run_async(lambda: self._resolve(name))
+        return None
+
+    async def name_of(self, repo: HfRepo, revision: str) -> str:
+        """The name of a branch or a tag, in the spelling that is published already."""
+        names = self.spellings(repo)
+        for name in names:
+            if len(names) > 1 and await self.published(name) is not None:
+                return revision_name(name, revision)
+        return revision_name(names[0], revision)
+
+    async def movable(self, repo: HfRepo, revision: str) -> str:
+        """As `name_of`. Raises MegalfsError, with the remedy, unless this machine may move that name."""
+        if is_waiting(revision):
+            raise UsageError(f"the channel {revision!r} holds unfinished uploads", hint="choose another one")
+        name = await self.name_of(repo, revision)
+        await in_daemon_thread(signer_for(self._node.settings).check, self._node.store, name)
+        return name
+
+    async def confirmed(self, name: str) -> NameRecord | None:
+        """As `published`, for a commit to build on.
 
         Raises:
             TemporaryError: no tracker has confirmed it, so another member may have a newer one.
         """
-        node, answered, oid = self._node, set[object](), None
+        return await Retries(_SETTLING, is_passing=_is_starting).run_async(lambda: self._confirm(name))
+
+    async def _confirm(self, name: str) -> NameRecord | None:
+        node, answered, record = self._node, set[object](), None
 
         def note(source: object, error: MegalfsError | None) -> None:
             if error is None or isinstance(error, OwnNodeError):
@@ -163,26 +232,62 @@ class Models:
 
         names = replace(self._names(), asked=note)
         trackers = set(map(endpoint_of, names.sources.trackers))
-        if trackers and not await node.naming.settling.is_any_settled(trackers):
-            await asyncio.sleep(FIRST_START_S)  # a new cluster's tracker is sure by then
-        with suppress(NotFoundError, WithdrawnError):
-            oid = (
+        was_settled = not trackers or await node.naming.settling.is_any_settled(trackers)
+        with suppress(NotFoundError, WithdrawnError):  # the commit then begins the name
+            record = (
                 await resolve_revision(name, node.store, names, is_polling=True, has_fallback=True)
-            ).record.oid
-        if trackers and not await node.naming.settling.is_any_settled(trackers & answered):
-            raise TemporaryError(
+            ).record
+        if trackers and not (was_settled and await node.naming.settling.is_any_settled(trackers & answered)):
+            error = UnsureError(
                 f"the tracker is away or has just started, so the newest version of {name} is not certain",
                 hint="upload again later",
             )
-        return oid
+            error.is_starting = bool(trackers & answered)
+            raise error
+        return record
 
     async def model(self, record: NameRecord) -> Model:
         """Reads the files of a version. A list that this machine lacks is fetched, and not stored."""
         if record.kind != "tree":
             hint = f"put it into a directory, and type: megalfs publish DIRECTORY --name {main_name(record.name)}"
             raise UsageError(f"{record.name} is a single file, and a model is a directory", hint=hint)
-        async with self._here(record.oid, record.size, PUBLIC):  # the readers of its senders narrow that
-            return await asyncio.to_thread(self.read, record.oid)
+        if await asyncio.to_thread(self._is_pruned, record):
+            raise UnknownRevisionError(
+                f"the version {str(record.oid)[:12]} of {main_name(record.name)} is removed"
+            )
+        async with borrowed(
+            self._node, record.oid, record.size, PUBLIC
+        ):  # the readers of its senders narrow that
+            return replace(await asyncio.to_thread(self.read, record.oid), seq=record.seq)
+
+    def _is_pruned(self, record: NameRecord) -> bool:
+        """Whether `prune` has removed a version, and this machine has no kept copy of it. Blocks."""
+        store = self._node.store
+        with suppress(MegalfsError):  # keep_dir may be another user's
+            book = Saves(store, self._node.settings).book(main_name(record.name))
+            return book.removal_of(str(record.oid), record.seq) is not None and not store.holds(record.oid)
+        return False
+
+    async def history(self, record: NameRecord) -> list[dict[str, Any]]:
+        """A version and those before it, as `megalfs versions` has them. A channel goes on with its main name."""
+        found = _from(await self._versions_of(record.name), str(record.oid))
+        if found and main_name(record.name) != record.name:
+            found[-1:] = (
+                _from(await self._versions_of(main_name(record.name)), found[-1]["oid"]) or found[-1:]
+            )
+        return [each for each in found if not each["removed"]]
+
+    async def storage(self, record: NameRecord) -> str:
+        """The kind of a version. Raises UnknownRevisionError if it is removed."""
+        found = await self._versions_of(record.name, str(record.oid))
+        if any(each["removed"] and not each["machines"] for each in found):
+            raise UnknownRevisionError(
+                f"the version {str(record.oid)[:12]} of {main_name(record.name)} is removed"
+            )
+        return next((str(each["storage"]) for each in found), "in place")
+
+    async def _versions_of(self, name: str, digits: str = "") -> list[dict[str, Any]]:
+        return [] if self._versions is None else list((await self._versions(name, digits))["versions"])
 
     async def content(self, wanted: WantedFile) -> bytes:
         """The bytes of a small file, such as an index."""
@@ -190,30 +295,8 @@ class Models:
 
     async def small_file(self, oid: Oid, size: int, reasons: Reasons) -> bytes:
         """As `content`, by the oid."""
-        async with self._here(oid, size, reasons):
+        async with borrowed(self._node, oid, size, reasons):
             return await asyncio.to_thread(self._node.store.read_bytes, oid, bytes_max=SMALL_BYTES_MAX)
-
-    @asynccontextmanager
-    async def _here(self, oid: Oid, size: int, reasons: Reasons) -> AsyncIterator[None]:
-        """Has a blob in the store while the block runs."""
-        store = self._node.store
-        async with self._node.swarms.turn(oid):
-            with TemporaryDirectory(prefix="megalfs-") as directory, ExitStack() as stack:
-                if not await asyncio.to_thread(store.holds, oid):
-                    path = await asyncio.to_thread(Path(directory, str(oid)).resolve)
-                    stack.callback(forget_files, store, {path: oid})
-                    await self.fetch(oid, size, path, reasons)
-                yield
-
-    async def fetch(self, oid: Oid, size: int, path: Path, reasons: Reasons) -> None:
-        """Pulls one blob from the cluster."""
-        settings = self._node.settings
-        request = PullRequest(
-            oid=oid, target=path, name=path.name, size=size, sources=settings.sources, reasons=reasons,
-            is_secret=True, uses_lan=settings.discover,
-        )  # fmt: skip
-        self._node.access.scope.add([oid])
-        await Pull(self._node, request).run()
 
     async def names(self) -> list[str]:
         """The directories of reserved owners, with their channels and labels, as far as the members answer."""
@@ -221,7 +304,7 @@ class Models:
         records = (each.record for each, ruling in known if each == ruling.current)
         found = {each.name for each in records if each.kind == "tree" and not each.is_withdrawn}
         if self._listed is not None:
-            with suppress(MegalfsError):
+            with suppress(MegalfsError):  # the names that this root knows remain
                 found.update(await self._listed())
         return sorted(each for each in found if "/" in each and is_reserved(self._node.hub_owners, each))
 
@@ -232,11 +315,10 @@ class Models:
     async def is_label(self, name: str) -> bool:
         """Whether `NAME@REV` is a label."""
         remarks = await asyncio.to_thread(read_remarks, self._node.store.root, name)
-        for reply in (
-            [] if self._node.cluster.is_alone else await self._names().members.histories(WantedHistory(name))
-        ):
-            with suppress(MegalfsError):
-                remarks += map(read_remark, reply.found.remarks)
+        if not self._node.cluster.is_alone:
+            for reply in await self._names().members.histories(WantedHistory(name)):
+                with suppress(MegalfsError):  # a forged remark counts as none
+                    remarks += map(read_remark, reply.found.remarks)
         return any(each.content.name == name and each.content.is_of_label for each in remarks)
 
     def _names(self) -> Names:
@@ -258,4 +340,18 @@ class Models:
             for each in entries
         }
         wanted = PUBLIC if self._node.settings.share else PUBLIC | NO_SHARE
-        return Model(oid, files, store.access.for_files_of(oid, wanted))
+        return Model(
+            oid,
+            files,
+            store.access.for_files_of(oid, wanted),
+            frozenset(each.path for each in entries if each.is_executable),
+        )
+
+
+def _is_starting(error: MegalfsError) -> bool:
+    return isinstance(error, UnsureError) and error.is_starting
+
+
+def _from(versions: list[dict[str, Any]], oid: str) -> list[dict[str, Any]]:
+    """A version of a list, and those after it."""
+    return list(dropwhile(lambda each: each["oid"] != oid, versions))

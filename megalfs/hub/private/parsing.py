@@ -3,19 +3,21 @@
 A xorb is a run of compressed chunks. A shard says which chunks of which xorbs make up each file.
 """
 
+import hashlib
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct
 
-from megalfs.engine.protocol.pathrules import path_fault
+from megalfs.engine.protocol.pathrules import escape_for_terminal, path_fault
 from megalfs.errors import UsageError
 
 FILE_BYTES_MAX = 1 << 40
 CHUNK_BYTES_MAX = 128 << 10
 CHUNKS_MAX = 1 << 16  # in one xorb; hf_xet puts 8,192 into it
+WARNING_CHARS_MAX = 2000
 Sha256 = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Size = Annotated[int, Meta(ge=0, le=FILE_BYTES_MAX)]
 _ENTRY = struct.Struct("<4Q4I")  # each part of a shard: a hash and four numbers
@@ -24,7 +26,7 @@ _HAS_PROOFS, _HAS_SHA256 = 1 << 31, 1 << 30
 _LZ4, _GROUPED_LZ4 = 1, 2
 
 
-class Line(Struct, frozen=True, rename="camel"):
+class Change(Struct, frozen=True, rename="camel"):
     """The value of one line of a commit. Its key says which fields count."""
 
     summary: str = ""
@@ -37,10 +39,10 @@ class Line(Struct, frozen=True, rename="camel"):
 
 class _Keyed(Struct):
     key: str
-    value: Line
+    value: Change
 
 
-class Term(NamedTuple):
+class XorbRange(NamedTuple):
     """Some chunks of a xorb."""
 
     xorb: str
@@ -48,7 +50,7 @@ class Term(NamedTuple):
     stop: int
 
 
-class Chunk(NamedTuple):
+class XorbChunk(NamedTuple):
     """A chunk's place in its xorb, its compression, and its size without that."""
 
     offset: int
@@ -65,7 +67,13 @@ def decoded[T](body: bytes, kind: type[T]) -> T:
         raise UsageError(f"the request is malformed: {error}") from error
 
 
-def commit_line(text: bytes) -> tuple[str, Line]:
+def warning(notes: Sequence[str]) -> dict[str, str]:
+    """The header that clients show to their user. They show each topic once, so the topic is a digest."""
+    text = escape_for_terminal("; ".join(notes))[:WARNING_CHARS_MAX]
+    return {"X-HF-Warning": f"{hashlib.sha256(text.encode()).hexdigest()[:16]}; {text}"} if text else {}
+
+
+def commit_line(text: bytes) -> tuple[str, Change]:
     """The key and the value of one line."""
     line = decoded(text, _Keyed)
     if line.key not in {"header", "file", "lfsFile", "deletedFile", "deletedFolder"}:
@@ -77,7 +85,7 @@ def commit_line(text: bytes) -> tuple[str, Line]:
     return line.key, line.value
 
 
-def shard_files(shard: bytes) -> dict[str, list[Term]]:
+def shard_files(shard: bytes) -> dict[str, list[XorbRange]]:
     """The terms of each file, by the SHA-256 that the client claims."""
 
     def entry(number: int) -> tuple[int, ...]:
@@ -91,7 +99,7 @@ def shard_files(shard: bytes) -> dict[str, list[Term]]:
     files, at = {}, 1  # after the header
     while (head := entry(at))[:4] != _END:
         flags, count = head[4:6]
-        terms = [Term(digits(each), *each[6:]) for each in map(entry, range(at + 1, at + 1 + count))]
+        terms = [XorbRange(digits(each), *each[6:]) for each in map(entry, range(at + 1, at + 1 + count))]
         at += 1 + count * (2 if flags & _HAS_PROOFS else 1)
         if flags & _HAS_SHA256:
             files[digits(entry(at))] = terms
@@ -99,11 +107,11 @@ def shard_files(shard: bytes) -> dict[str, list[Term]]:
     return files
 
 
-def chunks_of(read: Callable[[int, int], bytes]) -> list[Chunk]:
+def chunks_of(read: Callable[[int, int], bytes]) -> list[XorbChunk]:
     """The chunks of a xorb. `read` takes a size and an offset. Old clients append a footer, which is skipped."""
-    chunks, at = list[Chunk](), 0
+    chunks, at = list[XorbChunk](), 0
     while len(head := read(8, at)) == 8 and head[0] == 0:
-        chunk = Chunk(
+        chunk = XorbChunk(
             at + 8, int.from_bytes(head[1:4], "little"), head[4], int.from_bytes(head[5:], "little")
         )
         if max(chunk.size, chunk.stored // 2) > CHUNK_BYTES_MAX or chunk.scheme > _GROUPED_LZ4:
@@ -115,7 +123,7 @@ def chunks_of(read: Callable[[int, int], bytes]) -> list[Chunk]:
     return chunks
 
 
-def unpacked(read: Callable[[int, int], bytes], chunk: Chunk) -> bytes:
+def unpacked(read: Callable[[int, int], bytes], chunk: XorbChunk) -> bytes:
     """The bytes of a chunk."""
     from lz4.frame import LZ4FrameDecompressor
 

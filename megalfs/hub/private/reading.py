@@ -1,22 +1,26 @@
-"""Answers the Hub's clients about the cluster's models: revisions, lists of files, refs, and the files."""
+"""Answers the Hub's clients about the cluster's models: revisions, lists of files, refs, commits, and the files."""
 
 import asyncio
 import stat
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs
 
 from aiohttp import web
 from msgspec import Struct, field
 
+from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.node.http.bodies import read_body
 from megalfs.engine.node.http.signs_of_life import signs_of_life
+from megalfs.engine.protocol.health import KEPT_VERSIONS
 from megalfs.engine.protocol.names import main_name
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
 from megalfs.hub.core.branch_loads import Asking, Load
 from megalfs.hub.core.values import Commit, HfFile, HfRepo
+from megalfs.hub.private.cards import CARD, CARD_BYTES_MAX, card_facts
 from megalfs.hub.private.models import COMMIT_DIGITS, MAIN, THE_CLUSTER, ClusterHub, Model, Models
 from megalfs.hub.private.parsing import decoded
 from megalfs.hub.proxy.llama_cpp import chosen_gguf
@@ -31,6 +35,8 @@ if TYPE_CHECKING:
 
 COMMIT_S = 60.0  # how long a commit is served without asking whether its name is withdrawn
 POINTER_BYTES = 134
+CARD_S = 3.0  # a load asks for the model's facts too, and needs no card
+CARDS_MAX = 256
 
 
 class _SenderlessHub(ClusterHub, frozen=True):
@@ -40,7 +46,7 @@ class _SenderlessHub(ClusterHub, frozen=True):
         raise TemporaryError("no machine of the cluster sends this file")
 
 
-class _Answer(Struct):
+class _Resolved(Struct):
     model: asyncio.Task[Model]
     at: float
     load: Load = field(default_factory=Load)
@@ -49,11 +55,14 @@ class _Answer(Struct):
 class Reads:
     """The handlers. Their callers have checked the client's access."""
 
-    def __init__(self, models: Models, files: HubFiles, route: FileRoute) -> None:
+    def __init__(self, store: Store, models: Models, files: HubFiles, route: FileRoute) -> None:
+        self._store = store
         self._models = models
+        self._cards: dict[Oid, dict[str, object]] = {}
+        self._checks: dict[Oid, tuple[float, asyncio.Task[None]]] = {}
         self._files = files
         self._route = route
-        self._answers: dict[tuple[HfRepo, str], _Answer] = {}
+        self._answers: dict[tuple[HfRepo, str], _Resolved] = {}
 
     async def model(self, request: web.Request, repo: HfRepo, revision: str) -> Model:
         """The version of a revision. The requests of one load share it."""
@@ -63,7 +72,7 @@ class Reads:
         self._answers = {key: each for key, each in self._answers.items() if asking.at - each.at < COMMIT_S}
         answer = self._answers.get(key := (repo, revision))
         if answer is None or not (len(revision) == COMMIT_DIGITS or answer.load.includes(asking, answer.at)):
-            answer = self._answers[key] = _Answer(
+            answer = self._answers[key] = _Resolved(
                 asyncio.create_task(self._look_up(repo, revision)), asking.at
             )
         answer.load.add(asking)
@@ -93,10 +102,55 @@ class Reads:
             async with signs_of_life(request):
                 return await self._refs(repo)
         if kind == "paths":
-            return await _paths_info(request, model)
+            return await self._paths_info(request, model)
         if kind == "tag":
             return web.json_response(chosen_gguf(list(model.files.values()), path))
-        return _tree(request, repo, model, path) if kind == "tree" else _info(repo, model)
+        if kind == "tree":
+            return _tree(request, repo, model, path)
+        return web.json_response(_facts(repo.name) | await self._card(model) | _version_facts(model))
+
+    async def commits(self, repo: HfRepo, revision: str) -> web.Response:
+        """The versions up to a revision, newest first, on one page."""
+        versions = await self._models.history(await self._models.record(repo, revision))
+        return web.json_response([_commit(each) for each in versions])
+
+    async def _card(self, model: Model) -> dict[str, object]:
+        file = model.files.get(CARD)
+        if file is None or file.oid is None or not 0 < file.size <= CARD_BYTES_MAX:
+            return {}
+        if file.oid not in self._cards:
+            with suppress(MegalfsError, TimeoutError):  # the other facts do without it
+                async with asyncio.timeout(CARD_S):
+                    content = await self._models.small_file(file.oid, file.size, model.reasons)
+                if len(self._cards) >= CARDS_MAX:
+                    self._cards.clear()
+                self._cards[file.oid] = await asyncio.to_thread(card_facts, content)
+        return self._cards.get(file.oid, {})
+
+    async def _paths_info(self, request: web.Request, model: Model) -> web.Response:
+        """The entries of those paths in the body that exist. A client asks for them before it copies files."""
+        body, entries = await read_body(request), _entries(model)
+        if request.content_type == "application/json":
+            paths = decoded(body, _Paths).paths
+        else:
+            paths = parse_qs(body.decode(errors="replace")).get("paths", [])
+        self._models.offer(model.files[each] for each in paths if each in model.files)
+        return web.json_response([entries[each] for each in paths if each in entries])
+
+    async def _check(self, oid: Oid) -> None:
+        """Hashes a stored file before a load reads it, since clients verify nothing. The load's requests share that."""
+        now = time.monotonic()
+        self._checks = {
+            key: (at, task)
+            for key, (at, task) in self._checks.items()
+            if now - at < COMMIT_S or not task.done()
+        }
+        if oid not in self._checks:
+            self._checks[oid] = (
+                now,
+                asyncio.create_task(asyncio.to_thread(self._store.checks.check_saved, oid)),
+            )
+        await asyncio.shield(self._checks[oid][1])
 
     async def _file(self, request: web.Request, repo: HfRepo, model: Model, path: str) -> web.StreamResponse:
         """Answers HEAD and GET. A file on this disk is linked into the cache, so the client may need no GET."""
@@ -106,6 +160,8 @@ class Reads:
         wanted = WantedFile(_SenderlessHub(THE_CLUSTER, model=model), repo, commit, file)
         headers = {"X-Repo-Commit": model.commit, "Accept-Ranges": accepted_ranges(request)}
         headers |= {"ETag": f'"{file.etag}"', "Content-Type": "application/octet-stream"}
+        async with signs_of_life(request):
+            await self._check(wanted.oid)
         if request.method == "HEAD" or not file.size:
             async with signs_of_life(request):
                 await for_asker(self._files.link_into_cache, wanted)
@@ -122,7 +178,7 @@ class Reads:
             "pullRequests": [],
         }
         for revision in (MAIN, *await self._models.revisions(name)):
-            with suppress(NotFoundError):
+            with suppress(NotFoundError):  # it has just been withdrawn
                 record = await self._models.record(repo, revision)
                 is_tag = revision != MAIN and await self._models.is_label(record.name)
                 ref, commit = (
@@ -153,10 +209,32 @@ def _facts(name: str) -> dict[str, object]:
     return ids | {"private": True, "gated": False, "tags": [], "downloads": 0, "likes": 0}
 
 
-def _info(repo: HfRepo, model: Model) -> web.Response:
-    """The answer about a revision."""
-    siblings = [{"rfilename": each.path, "size": each.size} for each in model.files.values()]
-    return web.json_response(_facts(repo.name) | {"sha": model.commit, "siblings": siblings})
+def _version_facts(model: Model) -> dict[str, object]:
+    siblings = [
+        {
+            "rfilename": each.path,
+            "size": each.size,
+            "blobId": each.git_id,
+            "lfs": {"sha256": each.etag, "size": each.size, "pointerSize": POINTER_BYTES},
+        }
+        for each in model.files.values()
+    ]
+    return {"sha": model.commit, "lastModified": _date(model.seq), "siblings": siblings}
+
+
+def _commit(version: dict[str, Any]) -> dict[str, object]:
+    return {
+        "id": version["oid"][:COMMIT_DIGITS],
+        "title": version["message"],
+        "message": "",
+        "authors": [{"user": version["by"] or version["key"]}],
+        "date": _date(version["seq"]),
+    }
+
+
+def _date(seq: int) -> str:
+    """A record's `seq` may be beyond any calendar."""
+    return datetime.fromtimestamp(min(seq, 1 << 37), UTC).strftime("%Y-%m-%dT%H:%M:%S.000Z")
 
 
 def _tree(request: web.Request, repo: HfRepo, model: Model, folder: str) -> web.Response:
@@ -171,21 +249,13 @@ def _tree(request: web.Request, repo: HfRepo, model: Model, folder: str) -> web.
     return _no_entry(repo, model, folder) if prefix and not found else web.json_response(found)
 
 
-async def _paths_info(request: web.Request, model: Model) -> web.Response:
-    """The entries of those paths in the body that exist."""
-    body, entries = await read_body(request), _entries(model)
-    if request.content_type == "application/json":
-        paths = decoded(body, _Paths).paths
-    else:
-        paths = parse_qs(body.decode(errors="replace")).get("paths", [])
-    return web.json_response([entries[each] for each in paths if each in entries])
-
-
 def is_kept_for_all(store: Store, model: Model) -> bool:
     """Whether every user of this machine can read a version in a directory of kept models. Blocks."""
     blob = store.find(model.oid)
-    for directory in (each for each in (blob.directories if blob else ()) if ".versions" in each.parts):
-        with suppress(OSError):
+    if blob is None:
+        return False
+    for directory in (each for each in blob.directories if KEPT_VERSIONS in each.parts):
+        with suppress(OSError):  # it has just been removed
             if all(each.stat().st_mode & stat.S_IXOTH for each in (directory, *directory.parents)):
                 return all((directory / path).stat().st_mode & stat.S_IROTH for path in model.files)
     return False

@@ -16,9 +16,9 @@ from megalfs.engine.store.blobs import Store
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, TemporaryError
 from megalfs.hub.core.owners import TOKEN_PREFIX, names_reserved
 from megalfs.hub.core.values import HfRepo
-from megalfs.hub.private.models import MAIN, UnknownRevisionError
+from megalfs.hub.private.models import EMPTY, MAIN, HubRefusalError, Models, UnknownRevisionError
 from megalfs.hub.private.reading import Reads, is_kept_for_all
-from megalfs.hub.private.uploads import CREATE_PATH, SESSIONS_PATH, Uploads
+from megalfs.hub.private.uploads import CREATE_PATH, SESSIONS_PATH, UploadRoutes
 from megalfs.hub.proxy import ollama
 from megalfs.hub.proxy.refusals import refusal, status_for
 
@@ -28,15 +28,16 @@ _READS = {
     "tree": rf"/api/models/{_REPO}/tree/(?P<revision>[^/]+)(?P<path>/.*)?",
     "paths": rf"/api/models/{_REPO}/paths-info/(?P<revision>.+)",
     "refs": rf"/api/models/{_REPO}/refs",
+    "commits": rf"/api/models/{_REPO}/commits/(?P<revision>.+)",
     "tag": rf"/v2/{_REPO}/manifests/(?P<path>[^/]+)",
     "file": rf"(?:/models)?/{_REPO}/(?:resolve|raw)/(?P<revision>[^/]+)/(?P<path>.+)",
 }
+_CHANGE = re.compile(rf"/api/models/{_REPO}/(commit|branch|tag)/")
 _CLOSED = (
     "the cluster's models need the node's hub_token in HF_TOKEN, unless this machine keeps them for all users"
 )
-_NOT_OFFERED = (
-    "the cluster offers only uploads, files and refs of models; megalfs publish --label makes a tag"
-)
+# transformers sends the id of a model without safetensors to a public service, unless its discussions are an error.
+_NOT_OFFERED = "the cluster offers only the files, commits, branches and tags of models"
 
 
 class PrivateRoutes:
@@ -47,8 +48,9 @@ class PrivateRoutes:
         settings: Settings,
         store: Store,
         owners: Callable[[], Sequence[str]],
+        models: Models,
         reads: Reads,
-        uploads: Uploads,
+        uploads: UploadRoutes,
     ) -> None:
         self.token = read_token_file(settings.hub_token, "hub_token")
         if self.token and not self.token.startswith(TOKEN_PREFIX):
@@ -58,6 +60,7 @@ class PrivateRoutes:
             )
         self._owners = owners
         self._store = store
+        self._models = models
         self._reads = reads
         self._uploads = uploads
 
@@ -78,7 +81,10 @@ class PrivateRoutes:
         if request.path == "/api/validate-yaml":
             return web.json_response({})
         if (upload := self._uploads.handler(request)) is not None:
-            return await _uploading(request, upload)
+            response = await _uploading(request, upload)
+            if _CHANGE.match(request.path):
+                self._reads.forget()
+            return response
         return await self._reading(request)
 
     async def _reading(self, request: web.Request) -> web.StreamResponse:
@@ -90,10 +96,11 @@ class PrivateRoutes:
         except MegalfsError as error:
             if not may_read:  # nor does such a user learn which names exist
                 return refusal(403, _CLOSED)
-            if not isinstance(error, NotFoundError):
-                return refusal(status_for(error), error.line)
-            code = "RevisionNotFound" if isinstance(error, UnknownRevisionError) else "RepoNotFound"
-            return refusal(404, error.line, {"X-Error-Code": code})
+            return (
+                _not_found(error)
+                if isinstance(error, NotFoundError)
+                else refusal(status_for(error), error.line)
+            )
 
     async def _read(self, request: web.Request, *, may_read: bool) -> web.StreamResponse:
         if request.path == "/api/models" and may_read:
@@ -110,12 +117,15 @@ class PrivateRoutes:
         asked = found.groupdict("")
         repo, path = HfRepo.parse(asked["repo"]), asked.get("path", "")
         revision = asked.get("revision") or MAIN
+        if kind == "commits":
+            async with signs_of_life(request):
+                return await self._reads.commits(repo, revision) if may_read else refusal(403, _CLOSED)
         try:
             model = await self._reads.model(request, repo, revision)
         except NotFoundError:
-            if (created := await self._uploads.created(repo, revision)) is None:
+            if (repo, revision) not in self._models.empty:
                 raise
-            model = created
+            model = EMPTY
         if not (may_read or await for_asker(is_kept_for_all, self._store, model)):
             return refusal(403, _CLOSED)
         try:
@@ -132,8 +142,17 @@ async def _uploading(request: web.Request, upload: Callable[[], Awaitable[web.Re
             400, "only programs of the node's user, of root and of the group megalfs upload, on its machine"
         )
     try:
-        # Only a commit takes long, and a Xet client may not expect interim responses.
-        async with signs_of_life(request) if "/commit/" in request.path else nullcontext():
+        # Only a change takes long, and a Xet client may not expect interim responses.
+        async with signs_of_life(request) if _CHANGE.match(request.path) else nullcontext():
             return await upload()
+    except HubRefusalError as error:
+        return refusal(error.status, error.line, {"X-Error-Code": error.code} if error.code else {})
+    except NotFoundError as error:
+        return _not_found(error)
     except MegalfsError as error:
         return refusal(status_for(error) if isinstance(error, TemporaryError) else 400, error.line)
+
+
+def _not_found(error: NotFoundError) -> web.Response:
+    code = "RevisionNotFound" if isinstance(error, UnknownRevisionError) else "RepoNotFound"
+    return refusal(404, error.line, {"X-Error-Code": code})

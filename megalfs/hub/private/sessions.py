@@ -7,7 +7,7 @@ import asyncio
 import os
 import secrets
 import shutil
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -15,13 +15,15 @@ from megalfs import on_disk
 from megalfs.engine.disk.files import nonce
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.errors import UsageError
-from megalfs.hub.private.parsing import Chunk, Term, chunks_of, unpacked
+from megalfs.hub.private.parsing import XorbChunk, XorbRange, chunks_of, unpacked
 
 IDLE_S = 900.0
+AWAITED_S = 86400.0  # the files of one commit may take so long
+PARSED_XORBS_MAX = 16
 WRITE_BYTES = 1 << 20
 
 
-class Session:
+class UploadSession:
     """The whole files and the xorbs of one client.
 
     Attributes:
@@ -32,7 +34,7 @@ class Session:
     def __init__(self, directory: Path, name: str, now: Callable[[], float]) -> None:
         self.directory = directory
         self.name = name
-        self.recipes: dict[str, list[Term]] = {}
+        self.recipes: dict[str, list[XorbRange]] = {}
         self._now = now
         self._used_at = now()
 
@@ -41,15 +43,16 @@ class Session:
         self._used_at = self._now()
 
     @property
-    def is_idle(self) -> bool:
-        """Whether its client has left."""
-        return self._now() - self._used_at > IDLE_S
+    def idle_s(self) -> float:
+        """The time since its client has used it."""
+        return self._now() - self._used_at
 
     async def receive(self, file: str, blocks: AsyncIterator[bytes], bytes_max: int) -> None:
         """Stores a body under a name, once it is complete."""
         partial_file, pending, size = self.directory / f".{nonce()}", bytearray(), 0
         with map_os_errors("cannot store the upload"):
-            await asyncio.to_thread(self.directory.mkdir, mode=0o700, parents=True, exist_ok=True)
+            for folder in (self.directory.parent, self.directory):
+                await asyncio.to_thread(folder.mkdir, mode=0o700, parents=True, exist_ok=True)
             try:
                 with await asyncio.to_thread(partial_file.open, "wb") as out:
                     async for block in blocks:
@@ -73,8 +76,8 @@ class Session:
             self._assemble(self.recipes[oid], size, target)
         return on_disk.exists(target)
 
-    def _assemble(self, terms: Iterable[Term], size: int, target: Path) -> None:
-        known: dict[str, list[Chunk]] = {}
+    def _assemble(self, terms: Iterable[XorbRange], size: int, target: Path) -> None:
+        known: dict[str, list[XorbChunk]] = {}
         with target.open("wb") as out:
             for term in terms:
                 self.touch()
@@ -84,32 +87,31 @@ class Session:
                     )
                 with path.open("rb") as xorb:
                     read = partial(os.pread, xorb.fileno())
-                    known = (
-                        known
-                        if term.xorb in known
-                        else {**dict(list(known.items())[-15:]), term.xorb: chunks_of(read)}
-                    )
+                    if term.xorb not in known:
+                        if len(known) == PARSED_XORBS_MAX:
+                            del known[next(iter(known))]
+                        known[term.xorb] = chunks_of(read)
                     for chunk in known[term.xorb][term.start : term.stop]:
                         if (size := size - chunk.size) < 0:
                             raise UsageError(f"{target.name!r} is longer than its commit says")
                         out.write(unpacked(read, chunk))
 
 
-class Sessions:
+class UploadSessions:
     """The sessions of one node. Owned by the event loop."""
 
     def __init__(self, directory: Path, now: Callable[[], float]) -> None:
         self.directory = directory
         self._now = now
-        self._all: dict[str, Session] = {}
+        self._all: dict[str, UploadSession] = {}
 
-    def begin(self, name: str) -> Session:
+    def begin(self, name: str) -> UploadSession:
         """A new session. The name of its directory is its id."""
-        session = Session(self.directory / secrets.token_hex(16), name, self._now)
+        session = UploadSession(self.directory / secrets.token_hex(16), name, self._now)
         self._all[session.directory.name] = session
         return session
 
-    def get(self, key: str) -> Session:
+    def get(self, key: str) -> UploadSession:
         """A session that a client goes on with. Raises UsageError."""
         if (session := self._all.get(key)) is None:
             raise UsageError(
@@ -118,19 +120,19 @@ class Sessions:
         session.touch()
         return session
 
-    def of(self, name: str) -> list[Session]:
+    def of(self, name: str) -> list[UploadSession]:
         """The sessions of a name, newest first."""
         return [each for each in reversed(self._all.values()) if each.name == name]
 
-    async def sweep(self) -> None:
+    async def sweep(self, *, spared: Collection[str] = ()) -> None:
         """Removes the idle sessions. One that waits for its commit stays while others of its name receive."""
-        busy = {each.name for each in self._all.values() if not each.is_idle}
+        busy = {each.name for each in self._all.values() if each.idle_s <= IDLE_S}
         for key, session in list(self._all.items()):
             is_awaited = session.name in busy and await asyncio.to_thread(_has_files, session)
-            if session.is_idle and not is_awaited:
+            if session.name not in spared and session.idle_s > (AWAITED_S if is_awaited else IDLE_S):
                 del self._all[key]
                 await asyncio.to_thread(shutil.rmtree, session.directory, ignore_errors=True)
 
 
-def _has_files(session: Session) -> bool:
+def _has_files(session: UploadSession) -> bool:
     return any(on_disk.glob(session.directory, "?" * 64))

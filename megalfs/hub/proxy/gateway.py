@@ -24,11 +24,11 @@ from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.client import HubStatusError
 from megalfs.hub.core.owners import is_reserved
 from megalfs.hub.others import ALONE, Others, found_models
-from megalfs.hub.private.models import Models
+from megalfs.hub.private.models import Models, VersionsOf
 from megalfs.hub.private.owners import OWNERS, tell_owners
 from megalfs.hub.private.reading import Reads
 from megalfs.hub.private.routes import PrivateRoutes
-from megalfs.hub.private.uploads import BATCH_PATH, Uploads
+from megalfs.hub.private.uploads import BATCH_PATH, UploadRoutes
 from megalfs.hub.proxy import ollama
 from megalfs.hub.proxy.access import HubAccess
 from megalfs.hub.proxy.api import ApiRoutes
@@ -66,8 +66,9 @@ class HubGateway:
         cache: HfCache,
         proxies: Mapping[str, str],
         listed: Callable[[], Awaitable[Iterable[str]]] | None = None,
+        versions: VersionsOf | None = None,
     ) -> None:
-        """`listed` is as for `Models`."""
+        """`listed` and `versions` are as for `Models`."""
         self._node = node
         found = found_models(node, cache)
         self._others = others = Others(node, found)
@@ -87,13 +88,10 @@ class HubGateway:
         sender = Sender(node, files, self._ranges, small, self._repeater)
         self._api = ApiRoutes(clients, loaded, xet)
         self._file = FileRoute(clients, revisions, access, loaded, xet, files, small, sender)
-        models = Models(node, listed)
-        reads = Reads(models, files, self._file)
-        self._uploads = Uploads(
-            node.store, node.settings, lambda: node.hub_owners, node.now, models, reads.forget
-        )
+        models = Models(node, listed, versions)
+        reads, self._uploads = Reads(node.store, models, files, self._file), UploadRoutes(node, models)
         self._private = PrivateRoutes(
-            node.settings, node.store, lambda: node.hub_owners, reads, self._uploads
+            node.settings, node.store, lambda: node.hub_owners, models, reads, self._uploads
         )
         node.calls.serve(OWNERS, partial(tell_owners, node))
         reach.guide(clients.url)

@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.catalogs.core.addresses import Address, is_kept_name, typed_address
-from megalfs.engine.protocol.health import ByteSources
+from megalfs.engine.protocol.health import KEPT_VERSIONS, ByteSources
 from megalfs.engine.protocol.link import HF_SCHEME, Kind
 from megalfs.engine.protocol.names import NameRecord, SignedName, parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
@@ -27,7 +27,7 @@ from megalfs.hub.core.quants import without_tag
 from megalfs.hub.core.values import HfRepo
 from megalfs.keep.core.serving import ServerState
 
-VERSIONS = ".versions"  # holds the versions; it is in the directory of models, beside the links to them
+VERSIONS = KEPT_VERSIONS
 ID_DIGITS = 12
 GRACE_S = 3600.0
 GRACED_MAX = 2  # without settings; a trainer would otherwise leave an hour of steps on each machine

@@ -6,10 +6,10 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from megalfs.stored.core.lineage import Commit, HexOid, Named, SaveId, named_commit, newest_of
+from megalfs.engine.protocol.revisions import is_waiting
+from megalfs.stored.core.lineage import Commit, HexOid, Named, SaveId, last_checkpoint, named_commit
 
-WITHDRAWN_S = 86400  # for so long, the withdrawal of a run can be undone
-RIVAL = "another job has saved it at the same time; megalfs unpin frees it"
+RIVAL = "another job has saved it; megalfs prune or unpin frees it"
 
 
 class Pin(Struct, frozen=True, omit_defaults=True):
@@ -18,6 +18,7 @@ class Pin(Struct, frozen=True, omit_defaults=True):
     Attributes:
         seq: the higher one counts. An upload has 0, so it undoes no person's pin.
         bucket: the URL of a bucket that has the version.
+        record, branch: of a version in a bucket, whose commit the holders no longer have.
     """
 
     save: SaveId
@@ -26,6 +27,8 @@ class Pin(Struct, frozen=True, omit_defaults=True):
     is_pinned: bool
     step: int | None = None
     bucket: Annotated[str, Meta(max_length=1024)] = ""
+    record: bytes = b""
+    branch: str = ""
 
 
 class Run(Struct, frozen=True, kw_only=True):
@@ -35,6 +38,9 @@ class Run(Struct, frozen=True, kw_only=True):
         commits, pins: by save.
         busy: the saves that are being written or read.
         staged: the saves that have reached their commit, and may have moved the name.
+        removed: the saves that a person has pruned.
+        revisions: a label or channel that has a version, by its oid.
+        outdated: a holder that cannot be used, if there is one.
     """
 
     named: Named | None
@@ -42,6 +48,9 @@ class Run(Struct, frozen=True, kw_only=True):
     pins: Mapping[str, Pin] = {}
     busy: frozenset[str] = frozenset()
     staged: frozenset[str] = frozenset()
+    removed: frozenset[str] = frozenset()
+    revisions: Mapping[str, str] = {}
+    outdated: str = ""
 
     @property
     def current(self) -> Commit | None:
@@ -52,7 +61,8 @@ class Run(Struct, frozen=True, kw_only=True):
         """Whether a person has pinned a version, or it is a milestone that no bucket has."""
         if save in self.pins:
             return self.pins[save].is_pinned
-        return save in self.commits and self.commits[save].is_milestone
+        commit = self.commits.get(save)
+        return commit is not None and commit.is_milestone and not commit.is_upload
 
 
 class Fate(Struct, frozen=True):
@@ -66,35 +76,52 @@ def merged(pins: Iterable[Pin]) -> dict[str, Pin]:
     """The last word about each save. It is the same in any order."""
     found: dict[str, Pin] = {}
     for pin in sorted(pins, key=lambda each: (each.seq, each.is_pinned, each.bucket)):
-        found[pin.save] = replace(pin, bucket=pin.bucket or found.get(pin.save, pin).bucket)
+        known = found.get(pin.save, pin)
+        found[pin.save] = replace(
+            pin,
+            bucket=pin.bucket or known.bucket,
+            record=pin.record or known.record,
+            branch=pin.branch or known.branch,
+        )
     return found
 
 
-def fates(
-    run: Run, saves: Iterable[str], *, now: float, frees_killed: bool = False, frees_withdrawn: bool = False
-) -> dict[str, Fate]:
+def own_fate(run: Run, save: str) -> Fate | None:  # noqa: PLR0911 - the first rule that applies decides
+    """The rules that need no other version. A holder checks each request to free against them."""
+    commit = run.commits.get(save)
+    if run.outdated:
+        return Fate(True, f"its holder {run.outdated} runs megalfs 0.3.0")
+    if save in run.busy:
+        return Fate(True, "it is being written or read")
+    if save in run.removed:
+        return Fate(False, "it is pruned")
+    if run.is_pinned(save):
+        return Fate(True, "it is pinned")
+    if commit is None:
+        return None
+    if commit.is_upload:
+        return Fate(True, "it is stored until megalfs prune")
+    if commit.oid in run.revisions:
+        return Fate(True, f"it is the version of @{run.revisions[commit.oid]}")
+    if run.named is not None and run.named.is_withdrawn and commit.seq <= run.named.seq:
+        return Fate(True, "its name is withdrawn, so only megalfs prune frees it")
+    return None
+
+
+def fates(run: Run, saves: Iterable[str], *, frees_killed: bool = False) -> dict[str, Fate]:
     """Decides about some saves of a name.
 
     Args:
-        now: in seconds since 1970.
         frees_killed: a new save, or `gc`, needs the room of the saves that have not committed.
-        frees_withdrawn: `gc` ends the day for which a withdrawn run stays.
     """
-    named, current, last = run.named, run.current, newest_of(run.commits.values())
+    named, current, last = run.named, run.current, last_checkpoint(run.commits.values())
     kept = {save for each in (current, last) if each is not None for save in each.kept}
 
     def fate(save: str) -> Fate:  # noqa: PLR0911 - the first rule that applies decides
         commit = run.commits.get(save)
-        seq = int(save.partition("-")[0]) + 1 if commit is None else commit.seq  # or what it would have had
-        if run.is_pinned(save):
-            return Fate(True, "it is pinned")
-        if save in run.busy:
-            return Fate(True, "it is being written or read")
-        if named is not None and named.is_withdrawn and seq <= named.seq:
-            if frees_withdrawn or now >= named.seq + WITHDRAWN_S:
-                return Fate(False, "its name is withdrawn")
-            return Fate(True, "its name was withdrawn less than a day ago")
-        if named is not None and not named.is_withdrawn and current is None:
+        if (found := own_fate(run, save)) is not None:
+            return found
+        if run.staged and named is not None and not named.is_withdrawn and current is None:
             return Fate(True, "no machine that answers has the name's version")
         if current is not None and save == current.best:
             return Fate(True, "it is the best version")
@@ -102,13 +129,43 @@ def fates(
             return Fate(True, "keep= asks for it")
         if commit is not None and last is not None:
             return _of_version(commit, last, is_unpinned=save in run.pins)
-        if last is not None and seq <= last.seq:
+        if last is not None and int(save.partition("-")[0]) < last.seq:
             return Fate(False, "it has not committed, and a later save has")
         if save in run.staged:
             return Fate(True, "it may have committed")
         return Fate(not frees_killed, "it has ended without a commit")
 
     return {save: fate(save) for save in saves}
+
+
+def pruned(run: Run, keep: int) -> dict[str, Fate]:
+    """What `prune --keep` does with each version. Unfinished uploads do not count towards `keep`."""
+    newest_first = sorted(run.commits.values(), key=lambda each: each.order, reverse=True)
+    current, last = run.current, last_checkpoint(newest_first)
+    best = {each.best for each in (current, last) if each is not None}
+    recent: set[str] = set()
+    counted: set[str] = set()
+    for each in newest_first:
+        if len(counted) == keep:
+            break
+        recent.add(each.oid)
+        if not is_waiting(each.channel):
+            counted.add(each.oid)
+
+    def fate(commit: Commit) -> Fate:
+        if current is not None and commit.oid == current.oid:
+            return Fate(True, "it is the name's version")
+        if commit.oid in recent:
+            return Fate(True, "--keep asks for it")
+        if commit.oid in run.revisions:
+            return Fate(True, f"it is the version of @{run.revisions[commit.oid]}")
+        if run.is_pinned(commit.save):
+            return Fate(True, "it is pinned")
+        if commit.save in best:
+            return Fate(True, "it is the best version")
+        return Fate(False, "it is older than the versions that --keep asks for")
+
+    return {each.save: fate(each) for each in newest_first}
 
 
 def _of_version(commit: Commit, last: Commit, *, is_unpinned: bool) -> Fate:

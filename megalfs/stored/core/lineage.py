@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 
 KEEP_MAX = 100  # a commit lists them in one statement
 BRANCHES_MAX = 24  # as above
+VERSIONS_MAX = 1000  # of a name with its channels; a round looks at each
 STEP = "step-"
 SaveId = Annotated[str, Meta(pattern=r"\A[0-9]{1,19}-[0-9a-f]{8}\Z")]
 HexOid = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
@@ -18,7 +19,7 @@ Text = Annotated[str, Meta(max_length=255)]
 
 
 class Commit(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Makes a save a version. The machine of the job's coordinator signs it.
+    """Makes a save a version. The machine that has uploaded, pinned or coordinated the save signs it.
 
     Attributes:
         oid, seq, tree_size: of the name's record.
@@ -31,6 +32,10 @@ class Commit(Struct, frozen=True, kw_only=True, omit_defaults=True):
         job, branch, began: those of its `Turn`.
         ancestors: the `seq` of the last ancestor in each of the latest branches.
         passed: a rollback, a fallback or `overwrite` has given up all other versions up to this `seq`.
+        is_upload: an upload or a pin has made it, so no job's `keep=` frees it. It is also marked as a milestone,
+            which is all that a holder of 0.4.0 reads.
+        channel: the one that it was made for; "" for the name itself.
+        base: for an upload, the `seq` of the record that it has built on; 0 if there was none.
     """
 
     name: Text
@@ -52,6 +57,9 @@ class Commit(Struct, frozen=True, kw_only=True, omit_defaults=True):
     ancestors: dict[str, int] = {}
     passed: int = 0
     best: SaveId | None = None
+    is_upload: bool = False
+    channel: Text = ""
+    base: int | None = None
 
     @property
     def order(self) -> tuple[int, str, str]:
@@ -125,6 +133,20 @@ def newest_of(commits: Iterable[Commit]) -> Commit | None:
     return max(commits, key=lambda each: each.order, default=None)
 
 
+def last_checkpoint(commits: Iterable[Commit]) -> Commit | None:
+    """The newest commit that a job has saved."""
+    return newest_of(each for each in commits if not each.is_upload)
+
+
+def overtaken(commits: Iterable[Commit]) -> set[str]:
+    """The uploads that another has replaced without having seen them: both have built on one record."""
+    siblings: dict[tuple[str, int], list[Commit]] = {}
+    for each in sorted(commits, key=lambda each: each.order):
+        if each.base is not None:
+            siblings.setdefault((each.channel, each.base), []).append(each)
+    return {each.save for *earlier, last in siblings.values() for each in earlier if each.oid != last.oid}
+
+
 def named_commit(named: Named | None, commits: Iterable[Commit]) -> Commit | None:
     """The commit of the name's version. Two steps may have equal files, and so one oid."""
     if named is None or named.is_withdrawn:
@@ -158,7 +180,8 @@ def succession(
         if known.oid != named.oid or (named.is_rollback and known.seq != named.seq):
             mover = "a rollback" if named.is_rollback else "another job"
             return Succession(refusal=f"was moved to {named.oid[:12]} by {mover}", remedy=remedy)
-    passed = 0 if named is None else named.seq
+    # A withdrawal gives no version up.
+    passed = 0 if named is None or (named.is_withdrawn and not overwrite) else named.seq
     parent = newest_of(each for each in commits if each.branch == turn.branch) or turn.restored
     if parent is None:
         return Succession(passed=passed)

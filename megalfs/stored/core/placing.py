@@ -14,10 +14,11 @@ class Holder(Struct, frozen=True, kw_only=True):
     """A machine, as one save sees it.
 
     Attributes:
-        host: nodes with one label share a machine. Without a label, it is the key.
+        host: nodes with one value share a machine.
         files: those of the save that it has.
+        equal: those that it has for another version. They take no room, and do not travel.
         takes: it may get more.
-        is_preferred: it belongs to the job.
+        is_preferred: it belongs to the job, or was chosen for the whole version.
         room: the bytes that it may still take.
     """
 
@@ -25,6 +26,7 @@ class Holder(Struct, frozen=True, kw_only=True):
     host: str
     rack: str = ""
     files: frozenset[str] = frozenset()
+    equal: frozenset[str] = frozenset()
     takes: bool = True
     is_preferred: bool = False
     room: float = math.inf
@@ -42,29 +44,38 @@ def lost_files(files: Iterable[str], holders: Iterable[Holder]) -> list[str]:
     return sorted(set(files).difference(*(each.files for each in holders)))
 
 
-def place(sizes: Mapping[str, int], holders: Sequence[Holder], copies: int) -> dict[str, list[str]]:
+def place(
+    sizes: Mapping[str, int], holders: Sequence[Holder], copies: int, *, from_outside: bool = False
+) -> dict[str, list[str]]:
     """The files that each key must still fetch. With too few machines, it gives as many copies as there can be.
 
-    A copy goes to another rack if there is one, then to a machine of the job, then to the least loaded machine. The
-    last tie goes to the source's successor, so equal machines form a ring, and every link carries one share.
+    A copy goes to another rack if there is one, then to a machine that has an equal file, then to a preferred machine,
+    then to the least loaded one. The last tie goes to the source's successor, so equal machines form a ring, and every
+    link carries one share.
+
+    Args:
+        from_outside: a file that no holder has is placed too, since other machines may have it.
     """
     ring, wanted = sorted(holders, key=lambda each: each.key), dict[str, list[str]]()
-    having: dict[str, list[int]] = {}
+    having: dict[str, list[int]] = {file: [] for file in sizes}
     for at, holder in enumerate(ring):
-        for file in holder.files:
-            having.setdefault(file, []).append(at)
+        for file in holder.files & sizes.keys():
+            having[file].append(at)
     load = [0] * len(ring)
-    for file in sorted(sizes.keys() & having.keys(), key=lambda file: (having[file][0], file)):
+    for file in sorted(sizes, key=lambda file: (having[file][:1], file)):
         chosen = having[file]
-        while (taker := _next_holder(ring, chosen, load, sizes[file], copies)) is not None:
+        if not (chosen or from_outside):
+            continue
+        while (taker := _next_holder(ring, chosen, load, file, sizes[file], copies)) is not None:
             chosen.append(taker)
-            load[taker] += sizes[file]
+            if file not in ring[taker].equal:
+                load[taker] += sizes[file]
             wanted.setdefault(ring[taker].key, []).append(file)
     return wanted
 
 
 def _next_holder(
-    ring: Sequence[Holder], chosen: Sequence[int], load: Sequence[int], size: int, copies: int
+    ring: Sequence[Holder], chosen: Sequence[int], load: Sequence[int], file: str, size: int, copies: int
 ) -> int | None:
     hosts, racks = {ring[at].host for at in chosen}, {ring[at].rack for at in chosen}
     if min(len(hosts), len(racks)) >= copies:
@@ -72,14 +83,32 @@ def _next_holder(
     free = [
         at
         for at, each in enumerate(ring)
-        if each.takes and each.host not in hosts and load[at] + size <= each.room
+        if each.takes and each.host not in hosts and (file in each.equal or load[at] + size <= each.room)
     ]
     apart = [at for at in free if ring[at].rack and ring[at].rack not in racks]
-    return min(
-        apart or (free if len(hosts) < copies else ()),
-        key=lambda at: (not ring[at].is_preferred, load[at], (at - chosen[0]) % len(ring)),
-        default=None,
-    )
+    if not apart and len(hosts) >= copies:
+        return None
+    source = chosen[0] if chosen else 0
+
+    def rank(at: int) -> tuple[bool, bool, int, int]:
+        return file not in ring[at].equal, not ring[at].is_preferred, load[at], (at - source) % len(ring)
+
+    return min(apart or free, key=rank, default=None)
+
+
+def homes(sizes: Mapping[str, int], holders: Sequence[Holder], copies: int) -> list[str]:
+    """The machines that should get a whole version: those that lack the least of it, then those with the most room."""
+
+    def lacking(holder: Holder) -> int:
+        return sum(
+            size for file, size in sizes.items() if file not in holder.files and file not in holder.equal
+        )
+
+    by_host: dict[str, str] = {}
+    for each in sorted(holders, key=lambda each: (lacking(each), -each.room, each.key)):
+        if each.takes:
+            by_host.setdefault(each.host, each.key)
+    return list(by_host.values())[:copies]
 
 
 def wants_more(holders: Sequence[Holder], copies: int, asked: int) -> bool:

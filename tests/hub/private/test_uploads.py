@@ -10,7 +10,8 @@ import pytest
 from private_hub import TOKEN, private_hub
 from processes import ask
 
-from megalfs.hub.private.sessions import IDLE_S, Sessions
+from megalfs.hub.private.cards import card_facts
+from megalfs.hub.private.sessions import IDLE_S, UploadSessions
 
 A, B = "w-00001-of-00002.bin", "w-00002-of-00002.bin"
 
@@ -21,13 +22,13 @@ def hub(tmp_path_factory):
         yield made
 
 
-def commit(hub, name, files, *more, query="", **headers):
-    lines = [("header", {"summary": "tuned"}), *more]
+def commit(hub, name, files, *more, query="", branch="main", parent=None, **headers):
+    lines = [("header", {"summary": "tuned", "parentCommit": parent}), *more]
     lines += [
         ("file", {"path": path, "content": base64.b64encode(each).decode()}) for path, each in files.items()
     ]
     body = "\n".join(json.dumps({"key": key, "value": value}) for key, value in lines).encode()
-    return hub.post(f"/api/models/{name}/commit/main{query}", body, **headers)
+    return hub.post(f"/api/models/{name}/commit/{branch}{query}", body, **headers)
 
 
 def files_of(hub, name, at=None):
@@ -116,13 +117,80 @@ def test_a_refused_upload_changes_nothing(hub):
     assert not list(hub.ann.directory.rglob("w"))
 
 
+def commit_id(hub, name, files, **options):
+    reply = commit(hub, name, files, **options)
+    assert reply.status == 200, reply
+    return json.loads(reply.body)["commitOid"]
+
+
+def test_commits_stay_on_both_machines_and_share_their_files_until_they_are_pruned(hub):
+    name, weights = "acme/p", Random(5).randbytes(2 << 20)
+    first = commit_id(hub, name, {"w.dat": weights, "card": b"0"})
+    later = [commit_id(hub, name, {"card": b"%d" % number}) for number in range(1, 5)]
+    assert commit_id(hub, name, {"w.dat": weights}) == later[-1]
+    for machine in (hub.ann, hub.bob):
+        files = [each for each in machine.root.rglob("w.dat") if each.read_bytes() == weights]
+        assert (len(files), len({each.stat().st_ino for each in files})) == (5, 1)
+    assert hub.post(f"/api/models/{name}/tag/{first}", {"tag": "v1"}).status == 200
+    assert "may not prune" in hub.bob.run("prune", name, "--keep", "1").err
+    *removed, total = hub.ann.ok("prune", name, "--keep", "2", "--json").records
+    assert [each["oid"][:40] for each in removed] == [later[1], later[0]]
+    assert 0 < sum(total["freed"].values()) < 2000
+    shown = hub.bob.ok("versions", name, "--json").records
+    assert [(each["removed"], each["copies"], each["labels"]) for each in shown] == [
+        *[(False, 2, [])] * 2,
+        *[(True, None, [])] * 2,
+        (False, 2, ["v1"]),
+    ]
+    assert [each["id"] for each in hub.json(f"/api/models/{name}/commits/main")] == [
+        later[3],
+        later[2],
+        first,
+    ]
+    assert ask(hub.at_bob, f"/{name}/resolve/{first}/card").body == b"0"
+    assert ask(hub.at_bob, f"/{name}/resolve/{later[0]}/card").headers["x-error-code"] == "RevisionNotFound"
+
+
+def test_refusals_have_the_statuses_of_the_hub(hub):
+    name = "acme/h"
+    first, _ = (commit_id(hub, name, {"a": each}) for each in (b"1", b"2"))
+    assert hub.post(f"/api/models/{name}/branch/dev", {"startingPoint": first}).status == 200
+    replies = [
+        commit(hub, name, {"a": b"3"}, parent=first),
+        commit(hub, name, {"a": b"3"}, branch="typo"),
+        commit(hub, name, {}, ("deletedFile", {"path": "none"})),
+        hub.post(f"/api/models/{name}/branch/dev", {}),
+        hub.post(f"/api/models/{name}/tag/main", {"tag": "dev"}),
+        ask(hub.at_ann, f"/api/models/{name}/tag/dev", method="DELETE"),
+        ask(
+            hub.at_ann, f"/api/models/{name}/discussions"
+        ),  # or transformers sends the id to a public service
+    ]
+    assert [each.status for each in replies] == [412, 404, 404, 409, 409, 404, 501]
+    large = hub.post(f"/api/models/{name}/preupload/main", {"files": [{"path": "w", "size": 1 << 40}]})
+    assert "megalfs prune acme/h" in large.headers["x-error-message"]
+
+
+@pytest.mark.parametrize(
+    ("card", "tags"),
+    [
+        (b"---\npipeline_tag: fill-mask\ntags: [a, 1]\nday: 2027-01-01\n---\ntext", ["fill-mask", "a"]),
+        (b"---\na: &a [1]\nb: *a\n---\n", None),
+        (b"---\n[\n---\n", None),
+        (b"# no data", None),
+    ],
+)
+def test_a_card_gives_its_data_or_nothing(card, tags):
+    assert json.loads(json.dumps(card_facts(card))).get("tags") == tags
+
+
 def test_an_idle_session_is_removed(tmp_path):
     async def blocks():
         yield b"bytes"
 
     async def counts():
         now = [0.0]
-        sessions = Sessions(tmp_path, lambda: now[0])
+        sessions = UploadSessions(tmp_path, lambda: now[0])
         await sessions.begin("acme/m").receive("0" * 64, blocks(), 10)
         for now[0] in (IDLE_S - 1, IDLE_S + 1):
             await sessions.sweep()

@@ -150,7 +150,7 @@ def test_commands_count_the_copies_and_nodes_replace_a_lost_one_also_of_a_pinned
     assert steps(*others) == [3, 3]
 
 
-def test_gc_frees_killed_saves_and_a_withdrawn_run_but_no_milestone(lan):
+def test_gc_frees_killed_saves_and_only_prune_frees_a_withdrawn_run(lan):
     start_cluster(lan, "head", "one")
     head, one = lan["head"], lan["one"]
     kill = "from megalfs.checkpoints.saving import Saving; Saving.commit = lambda *_: os._exit(0); "
@@ -162,6 +162,8 @@ def test_gc_frees_killed_saves_and_a_withdrawn_run_but_no_milestone(lan):
     head.ok("megalfs unpublish run7")
     for each in (one, head):
         each.ok("megalfs gc")
+    assert steps(head, one) == [2, 2, 3, 3]
+    assert "kept 1 version: it is pinned" in head.ok("megalfs prune run7 --keep 0").err
     assert steps(head, one) == [2, 2]
     one.ok(job("assert restore(run()) is None; assert restore(run(), version='step-2') == 2"))
 
@@ -259,7 +261,7 @@ def test_a_run_goes_on_after_a_new_secret_has_removed_the_machine_that_saved_it(
     assert steps(head, one) == [3, 3, 4, 4]
 
 
-def test_a_run_of_the_last_release_goes_on_and_its_holder_refuses_a_pin(lan):
+def test_the_checkpoints_of_the_third_release_open_and_its_holder_is_not_used(lan):
     head, one, old = lan["head"], lan["one"], {"PYTHONPATH": str(install(THIRD)), "MEGALFS_DISCOVER": "false"}
     ticket = head.ok(f"PYTHONPATH={old['PYTHONPATH']} {sys.executable} -m megalfs cluster init").out
     for each in (head, one):
@@ -274,11 +276,10 @@ def test_a_run_of_the_last_release_goes_on_and_its_holder_refuses_a_pin(lan):
         start_node(machine)
 
     upgrade(one)
-    assert "head holds this version with megalfs 0.3.0" in one.run("megalfs pin run7").err
-    one.ok(job("c = run(); assert open(c.restore('out') + '/w').read() == '2'; save(c, 3)"))
+    assert "head runs megalfs 0.3.0" in one.run(job("save(run(overwrite=True, wait=1), 9)")).err
     upgrade(head)
-    head.ok(job("c = run(keep=3); assert restore(c) == 3; save(c, 4)"))
-    assert steps(head, one) == [2, 2, 3, 3, 4, 4]
+    head.ok(job("c = run(); assert open(c.restore('out') + '/w').read() == '2'; save(c, 3)"))
+    assert steps(head, one) == [2, 2, 3, 3]
 
 
 def test_milestones_go_to_a_bucket_from_which_a_new_cluster_goes_on(lan):

@@ -85,6 +85,38 @@ def test_uploads_of_one_model_become_its_versions(hub, tmp_path, version):
     )
 
 
+TEAM = """
+import huggingface_hub as hub
+R = "acme/team"
+hub.create_repo(R)
+def upload(path, content, **options):
+    return hub.upload_file(repo_id=R, path_in_repo=path, path_or_fileobj=content, **options).oid
+def refs():
+    found = hub.list_repo_refs(R)
+    return {each.name: each.target_commit for each in (*found.branches, *found.tags)}
+first = upload("w.dat", b"1" * 100_000)
+second = upload("w.dat", b"2" * 100_000, parent_commit=first)
+hub.create_tag(R, tag="v1", revision=first)
+hub.create_branch(R, branch="dev", revision="v1")
+hub.create_branch(R, branch="dev", exist_ok=True)
+early = upload("README.md", b"---\\npipeline_tag: fill-mask\\n---\\n", revision="dev")
+late = upload("more", b"", revision="dev")
+assert refs() == {"main": second, "dev": late, "v1": first}
+assert [each.commit_id for each in hub.list_repo_commits(R, revision="dev")] == [late, early, first]
+assert hub.model_info(R, revision=early).pipeline_tag == "fill-mask"
+hub.create_commit(R, [hub.CommitOperationCopy("w.dat", "old.dat", src_revision="v1")], commit_message="copy")
+assert open(hub.hf_hub_download(R, "old.dat"), "rb").read(1) == b"1"
+hub.delete_tag(R, tag="v1")
+hub.delete_branch(R, branch="dev")
+assert list(refs()) == ["main"]
+assert hub.model_info(R, revision=late).sha == late
+"""
+
+
+def test_a_client_works_with_tags_branches_and_history(hub, tmp_path):
+    hf_client(tmp_path, f"http://{hub.at_ann}", "2.x").ok("python", "-c", TEAM)
+
+
 def test_a_file_that_no_machine_has_is_an_error(hub):
     hub.publish("acme/lost", {"weights.dat": Random(4).randbytes(1 << 20)})
     hub.json("/api/models/acme/lost")

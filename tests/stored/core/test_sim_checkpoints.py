@@ -1,4 +1,4 @@
-"""A version goes only when a rule or a person's word says so: with kills, rollbacks, pins, partitions and damage."""
+"""A version goes only when a rule or a person's word says so: with kills, uploads, labels, pins and partitions."""
 
 import itertools
 import os
@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 from sim.checkpoint_world import COPIES, CheckpointWorld
 
-from megalfs.stored.core.freeing import WITHDRAWN_S, Pin, Run, fates, merged
-from megalfs.stored.core.lineage import BRANCHES_MAX, Named, versions_meant
+from megalfs.stored.core.freeing import Pin, merged
+from megalfs.stored.core.lineage import BRANCHES_MAX, Named, overtaken, versions_meant
 
 SEEDS = range(int(os.environ.get("SIM_SEEDS", "20")))
 
@@ -17,6 +17,19 @@ def heal(world):
     for each in world.machines:
         each.side = 0
     world.repair(world.machines[0])
+
+
+def upload_label_or_prune(world, machine):
+    rng, whole = world.rng, world.whole_near(machine)
+    event = rng.choice(["upload", "upload", "label", "keep", "named"])
+    if event == "upload" or not whole:
+        world.upload(machine)
+    elif event == "label":
+        world.label(machine, rng.choice(whole))
+    elif event == "keep":
+        world.prune(machine, keep=rng.randrange(4))
+    elif (commit := rng.choice(whole)) != world.look(world.near(machine)).current:
+        world.prune(machine, commit=commit)
 
 
 def step(world, jobs, running):
@@ -36,8 +49,9 @@ def step(world, jobs, running):
             "gc",
             "damage",
             "destroy",
+            "word",
         ],
-        [10, 30, 1, 3, 1, 1, 2, 2, 3, 1, 1, 1],
+        [10, 30, 1, 3, 1, 1, 2, 2, 3, 1, 1, 1, 3],
     )[0]
     if event == "save" and len(running) < 3:
         at = rng.randrange(len(jobs))
@@ -58,13 +72,15 @@ def step(world, jobs, running):
         world.roll_back(machine, rng.choice(whole))
     elif event == "pin" and (whole := world.whole_near(machine)):
         world.pin(machine, rng.choice(whole), is_pinned=rng.random() < 0.6)
+    elif event == "word":
+        upload_label_or_prune(world, machine)
     elif event == "split":
         for each in world.machines:
             each.side = rng.randrange(2) if machine.side == 0 else 0
     elif event == "round":
         world.repair(machine)
     elif event == "gc":
-        world.tidy(world.near(machine), frees_killed=True, frees_withdrawn=True)
+        world.tidy(world.near(machine), frees_killed=True)
     elif event in {"damage", "destroy"} and not running:
         heal(world)
         for files in machine.files.values():
@@ -84,7 +100,10 @@ def test_no_version_goes_without_a_rule_or_a_word(seed):
     for each in running.values():
         each.close()
     heal(world)
-    assert all(world.copies(world.committed[save]) >= COPIES for save in world.pinned)
+    uploads = {save for save, commit in world.committed.items() if commit.is_upload}
+    lasting = (world.pinned | world.labelled | uploads) - world.removed
+    assert all(world.copies(world.committed[save]) >= COPIES for save in lasting)
+    assert not world.saves() & world.removed
 
 
 def saved(world, job, **how):
@@ -188,18 +207,18 @@ def test_a_step_is_found_among_the_ancestors_after_many_restarts():
         saved(world, job)
 
 
-def test_a_withdrawn_run_goes_at_gc_or_after_a_day_and_its_pins_stay():
+def test_a_withdrawn_run_stays_also_when_a_new_job_takes_its_name():
     world = CheckpointWorld(2, seed=1, keep=2)
     job = world.job(world.machines)
-    pinned, last = saved(world, job), saved(world, job)
-    named = Named(1000, world.committed[last].oid, is_withdrawn=True)
-    run = Run(named=named, commits=world.committed, pins={pinned: Pin(pinned, "0" * 64, 1, True)})
-
-    def staying(**how):
-        return {save for save, fate in fates(run, world.committed, **how).items() if fate.stays}
-
-    assert staying(now=999 + WITHDRAWN_S) == {pinned, last}
-    assert staying(now=1000 + WITHDRAWN_S) == staying(now=1000, frees_withdrawn=True) == {pinned}
+    old = {saved(world, job), last := saved(world, job)}
+    world.tell(
+        world.machines, Named(world.next_seq(world.machines[0]), world.committed[last].oid, is_withdrawn=True)
+    )
+    world.tidy(world.machines, frees_killed=True)
+    assert world.saves() == old
+    job = world.job(world.machines)
+    new = [saved(world, job) for _ in range(3)]
+    assert world.saves() == {*old, *new[1:]}
 
 
 def test_an_upload_undoes_no_pin_of_a_person():
@@ -209,3 +228,24 @@ def test_an_upload_undoes_no_pin_of_a_person():
     )
     for pins in ([person, upload], [upload, person]):
         assert list(merged(pins).values()) == [replace(person, bucket="s3://runs")]
+
+
+def test_prune_keeps_the_newest_and_what_a_word_holds_and_counts_no_unfinished_upload():
+    world = CheckpointWorld(2, seed=1, keep=1)
+    machine = world.machines[0]
+    old, labelled, pinned, plain, kept, waiting, newest = (world.upload(machine) for _ in range(7))
+    for each in world.machines:
+        each.commits[waiting] = replace(each.commits[waiting], channel="waiting")
+    world.label(machine, world.committed[labelled])
+    world.pin(machine, world.committed[pinned], is_pinned=True)
+    world.prune(machine, keep=2)
+    assert (world.removed, world.saves()) == ({old, plain}, {labelled, pinned, kept, waiting, newest})
+    world.prune(machine, keep=0)
+    assert world.saves() == {labelled, pinned, newest}
+
+
+def test_of_two_uploads_on_one_base_the_earlier_has_lost_the_race():
+    world = CheckpointWorld(2, seed=1, keep=1)
+    first, lost, won, canary = (world.committed[world.upload(world.machines[0])] for _ in range(4))
+    later = [replace(each, base=first.seq) for each in (lost, won, replace(canary, channel="canary"))]
+    assert overtaken([replace(first, base=0), *later]) == {lost.save}
