@@ -21,9 +21,9 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "keep_hook fails on {{ $labels.instance }}"}
       - alert: MegalfsServerFailed
-        expr: megalfs_servers{state="failed"} > 0
+        expr: megalfs_servers_failed > 0
         labels: {severity: warning}
-        annotations: {summary: "the server of {{ $labels.name }} on {{ $labels.instance }} has failed with {{ $labels.version }}"}
+        annotations: {summary: "a server has failed on {{ $labels.instance }}: megalfs fleet says why"}
       - alert: MegalfsDown
         expr: up{job="megalfs"} == 0
         for: 5m

@@ -61,7 +61,10 @@ class Checks:
             # The kept names report the error, and the fleet must still list this machine.
             self.disk = Disk(path=self._ledger.directory, total=0, free=0, ours=0)
             stamp = object()
-        self._sound = dict.fromkeys(list(self._sound)[UNCHANGED_MAX:] if stamp == self._stamp else ())
+        if stamp == self._stamp:
+            self._sound = dict.fromkeys(list(self._sound)[UNCHANGED_MAX:])
+        else:
+            self._sound = {}
         self._stamp = stamp
         for version in sorted(self._ledger.notes.versions, key=lambda each: each.left_at is not None):
             if version.path not in self._sound or version.directory != self._ledger.directory:
@@ -126,6 +129,6 @@ class Checks:
     def is_unusable(self, version: Version) -> bool:
         """Whether a version needs a fetch before a name may link to it. Blocks."""
         if version.path in self._unchecked:
-            with contextlib.suppress(MegalfsError):
+            with contextlib.suppress(MegalfsError):  # a check without a result finds no damage
                 return not is_whole(self._store, version)
         return is_gone(version.path)

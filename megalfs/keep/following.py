@@ -150,7 +150,9 @@ class Following:
             return
         self._published.resting.wake(changed)
         self._reserved.resting.wake(changed)
-        for name in self._subscribed() if self._is_running else ():
+        if not self._is_running:
+            return
+        for name in self._subscribed():
             main = published_name(name) if name in self._given.get(self._reserved, ()) else name
             if name in changed or main in changed or without_channel(main) in changed:
                 if name not in self._changed_names:

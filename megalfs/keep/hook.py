@@ -131,7 +131,7 @@ class HookRunner:
 
 
 def _is_linked(hook: Hook) -> bool:
-    with suppress(OSError):
+    with suppress(OSError):  # the link is gone
         link = Path(hook.directory, hook.name)
         return (link.parent / read_link(link)).resolve() == Path(hook.path).resolve()
     return False
@@ -158,7 +158,7 @@ async def run_hook(command: str, *, name: str, path: str, old: str, step: int | 
             failure = f"not finished after {HOOK_S_MAX:.0f} s"
         finally:
             if process.returncode is None:
-                with suppress(ProcessLookupError):
+                with suppress(ProcessLookupError):  # it has just ended
                     os.killpg(process.pid, signal.SIGKILL)  # including its children
                 await process.wait()
         output.seek(max(0, output.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))

@@ -221,7 +221,7 @@ class CatalogNames(Follower):
         here = (each for each in self._ledger.notes.versions if each.name == name and each.is_whole)
         old: dict[str, Oid] = {}
         new: dict[str, Oid | None] = {}
-        with suppress(MegalfsError):
+        with suppress(MegalfsError):  # without the last version's tree, only the ages tell
             if (last := max(here, key=lambda each: each.seq, default=None)) is not None:
                 tree = self._node.store.read_bytes(Oid.parse(last.oid), bytes_max=TREE_BYTES_MAX)
                 old = {each.path: each.oid for each in Tree.decode(tree).entries}

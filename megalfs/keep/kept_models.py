@@ -260,7 +260,7 @@ class HubNames(Follower):
         self._readers.follow([] if has_xet else [oid, *sizes], reasons_of(commit))
         small = {entry.oid: each for entry, each in read if each is not None} | {oid: content}
         unstored = {oid: each for oid, each in small.items() if not self._node.store.holds(oid)}
-        with suppress(OSError, MegalfsError):
+        with suppress(OSError, MegalfsError):  # `_version` then takes the newest commit
             (place := self._record_of(name, oid)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_atomic(place, msgspec.json.encode(replace(target, revision=commit.id)))
         reasons = CLUSTER if has_xet else reasons_of(commit)

@@ -238,9 +238,13 @@ class PublishedNames(Follower):
         """The keys that a request must name, and the members' keys. By the latter, a publisher finds its followers."""
         settings, named, members = self._node.settings, set[NodeKey](), set[NodeKey]()
         for each in self._rulings.values():
-            (members if each.is_by_membership else named).update(each.keys)
+            if each.is_by_membership:
+                members |= each.keys
+            else:
+                named |= each.keys
         named = set(settings.trusted_keys or named)
-        named |= {settings.followed_operator} if settings.followed_operator else set()
+        if settings.followed_operator:
+            named.add(settings.followed_operator)
         return named, members
 
     def _watch(self) -> None:

@@ -19,7 +19,7 @@ def read_link(link: Path | str) -> str:
     """As `os.readlink`, but the link keeps its access time."""
     with _lock:
         before, target = os.lstat(link), os.readlink(link)  # noqa: PTH115 - it runs for every kept name
-        with suppress(OSError):
+        with suppress(OSError):  # the link is gone, or its mount is read-only
             if (after := os.lstat(link)).st_atime_ns != before.st_atime_ns and after.st_ino == before.st_ino:
                 os.utime(link, ns=(before.st_atime_ns, before.st_mtime_ns), follow_symlinks=False)
     return target
@@ -28,12 +28,12 @@ def read_link(link: Path | str) -> str:
 def time_uses(link: Path) -> None:
     """Makes a link record the time of each use, if its mount records access times."""
     now = time.time()  # noqa: TID251 - compared with the times of files
-    with _lock, suppress(OSError):
+    with _lock, suppress(OSError):  # the link is gone, or its mount is read-only
         os.utime(link, (link.lstat().st_atime, now + AHEAD_S), follow_symlinks=False)
 
 
 def was_followed(link: Path) -> bool:
     """Whether a link has just been used, after `time_uses`."""
-    with _lock, suppress(OSError):
+    with _lock, suppress(OSError):  # the link is gone
         return time.time() < link.lstat().st_atime + FOLLOWED_S  # noqa: TID251 - compared with the time of a file
     return False

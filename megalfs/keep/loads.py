@@ -144,7 +144,7 @@ class Loads:
         top, sizes = os.path.realpath(path), {}
         found = (Path(folder, name) for folder, _, names in os.walk(top) for name in names)
         for file in islice(found, FILES_MAX + 1):
-            with suppress(OSError):
+            with suppress(OSError):  # the version's check reports a lost file
                 sizes[str(file)[len(top) + 1 :]] = file.lstat().st_size
         return _Watched(top, frozenset(sizes), Loading(sizes)) if 1 < len(sizes) <= FILES_MAX else None
 
@@ -191,9 +191,11 @@ class Loads:
             self._read()
 
     def _read(self) -> None:
+        if self._inotify is None:
+            return
         now, wait_s = self._now(), self._settings().keep_load_wait
         own, has_visitor = cache(own_files_below), cache(was_followed)
-        for event in () if self._inotify is None else self._inotify.read(timeout=0):
+        for event in self._inotify.read(timeout=0):
             if event.mask & flags.Q_OVERFLOW:
                 for each in filter(None, self._versions.values()):
                     each.loading.held.clear()

@@ -29,7 +29,9 @@ def take_partials(
         takes_changed: also take the partial of a changed file. The fetch keeps the chunks that are equal in place.
     """
     begun = [(old, *each) for old in abandoned for each in _abandoned_partials(store, old)]
-    files = _files(store, version) if begun else {}
+    if not begun:
+        return []
+    files = _files(store, version)
     targets = {oid: path for path, oid in files.items()}
     moved: list[Path] = []
     for old, sidecar, state in begun:
@@ -53,13 +55,12 @@ def _files(store: Store, version: Version) -> dict[Path, Oid]:
 
 def _abandoned_partials(store: Store, version: Version) -> Iterator[tuple[Path, PartialState]]:
     path = indexed_path(version)
-    is_tree = version.kind == "tree"
-    with suppress(OSError):
-        for sidecar in (
-            on_disk.rglob(path, f".*{STATE_SUFFIX}")
-            if is_tree
-            else on_disk.glob(path.parent, f".{path.name}.*{STATE_SUFFIX}")
-        ):
+    with suppress(OSError):  # what cannot be read is fetched again
+        if version.kind == "tree":
+            sidecars = on_disk.rglob(path, f".*{STATE_SUFFIX}")
+        else:
+            sidecars = on_disk.glob(path.parent, f".{path.name}.*{STATE_SUFFIX}")
+        for sidecar in sidecars:
             if (state := read_state(sidecar)) and is_abandoned(sidecar, state, store.root.owner()):
                 yield sidecar, state
 

@@ -53,7 +53,7 @@ class RemarkCopies:
     async def is_label(self, signed: SignedName) -> bool:
         """Whether a record's name is a label. Only a remark tells, so the first call for a name waits for one."""
         if (name := signed.record.name) not in self._labels:
-            with suppress(MegalfsError):
+            with suppress(MegalfsError):  # without a remark, it counts as a channel
                 pauses = (0.0,) if self._peers.cluster.is_alone else (0.0, *PAUSES_S)
                 await asyncio.to_thread(self._note_label, name)
                 for pause_s in pauses:
@@ -76,7 +76,7 @@ class RemarkCopies:
         if (answered := self._asking.get((main_name(name), digits[:ID_DIGITS]))) is not None:
             await wait_at_most(STEP_S_MAX, answered)
         if (step := self.known_step(name, digits)) is None:
-            with suppress(MegalfsError):
+            with suppress(MegalfsError):  # the version is of use without its step
                 return await asyncio.to_thread(stored_step, self._root, name, digits)
         return step
 
@@ -93,7 +93,8 @@ class RemarkCopies:
                 is_found, expects_step = await self._look(signed, version)
                 if not (expects_step and name not in self._stepless):
                     answered.set()
-                    pauses = (sum(pauses),) if pauses else ()
+                    if pauses:  # nobody waits, so one late look is enough
+                        pauses = (sum(pauses),)
                 for pause_s in pauses:
                     if is_found:
                         break

@@ -122,7 +122,7 @@ class Rereading:
         return sorted(distinct.values(), key=lambda each: str(each[1].path))
 
     def _load(self) -> _Pass | None:
-        with suppress(OSError, msgspec.MsgspecError):
+        with suppress(OSError, msgspec.MsgspecError):  # a new pass begins
             return msgspec.json.decode(self._file.read_bytes(), type=_Pass)
         return None
 

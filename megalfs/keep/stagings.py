@@ -143,7 +143,7 @@ class Stagings:
 
     def _clear(self, place: Version) -> None:
         Shelf.of(Path(place.path), place.name).clear(self._node.store)
-        with suppress(OSError):
+        with suppress(OSError):  # it is gone, or has other files
             Path(place.path).rmdir()
 
 

@@ -29,7 +29,7 @@ def ordered_names(orders: Iterable[Order], machine: Machine, before: Collection[
             continue
         if order.verb == DROP:
             is_kept |= {name: False for name in is_kept if order.name in {name, without_channel(name)}}
-        with suppress(UsageError):
+        with suppress(UsageError):  # only a later release knows that kind of name
             is_kept[parse_kept_name(order.name)] = order.verb == KEEP
     return sorted(name for name, has_it in is_kept.items() if has_it)
 

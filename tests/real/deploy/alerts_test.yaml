@@ -11,14 +11,13 @@ tests:
       - {series: 'megalfs_silent_seconds{instance="gpu-3",place="head:7427"}', values: '0+60x20'}
       - {series: 'megalfs_troubles{instance="gpu-3"}', values: '1x20'}
       - {series: 'megalfs_keep_hooks_failed{instance="gpu-3"}', values: '1x20'}
-      - {series: 'megalfs_servers{instance="gpu-3",name="llama",version="7b23",state="failed"}', values: '1x20'}
-      - {series: 'megalfs_servers{instance="gpu-3",name="llama",version="1339",state="ready"}', values: '1x20'}
+      - {series: 'megalfs_servers_failed{instance="gpu-3"}', values: '1x20'}
     alert_rule_test:
       - eval_time: 1m
         alertname: MegalfsServerFailed
         exp_alerts:
-          - exp_labels: {severity: warning, instance: gpu-3, name: llama, version: 7b23, state: failed}
-            exp_annotations: {summary: "the server of llama on gpu-3 has failed with 7b23"}
+          - exp_labels: {severity: warning, instance: gpu-3}
+            exp_annotations: {summary: "a server has failed on gpu-3: megalfs fleet says why"}
       - eval_time: 11m
         alertname: MegalfsSilent
         exp_alerts:

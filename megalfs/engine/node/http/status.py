@@ -176,6 +176,8 @@ def _keeping(node: PeerNode) -> Iterator[Metric]:
             for (name, version, state), count in servers.items()
         ),
     )
+    failed = sum(each.state == "failed" for kept in found.kept for each in kept.servers)
+    yield Metric("servers_failed", "gauge", "Failures of servers that still count.", (({}, failed),))
     yield Metric(
         "keep_missing_bytes",
         "gauge",
