@@ -96,7 +96,7 @@ def test_only_one_module_reads_bodies() -> None:
 
 @pytest.mark.parametrize("is_closed", [True, False], ids=["allow_keys", "open"])
 def test_a_login_is_checked_before_the_body_is_read(tmp_path: Path, is_closed: bool) -> None:
-    public = {"/v1/files", BATCH, "/x.git/info/lfs/verify"}
+    public = {"/v1/files", BATCH, f"/x{BATCH}", "/x.git/info/lfs/verify"}
 
     async def run() -> None:
         async with full_node(tmp_path, allow_keys=frozenset({EVIL.public} if is_closed else ())) as node:
