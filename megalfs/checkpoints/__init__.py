@@ -1,6 +1,6 @@
 """The part of checkpoints that runs in a training job. Read `saving.py` first.
 
 A *job* is one program with all its *ranks*, and the *coordinator* is the rank that decides for all. `saving.py` and
-`restoring.py` serve both doors: `megalfs.Checkpoints` in `directories.py`, and `megalfs.dcp`. Only the
+`restoring.py` serve both doors: `megalfs.Checkpoints` in `directories.py` and `job.py`, and `megalfs.dcp`. Only the
 callbacks and the `Ranks` of a distributed job import a framework.
 """

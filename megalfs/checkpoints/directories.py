@@ -1,33 +1,12 @@
 """`megalfs.Checkpoints`: versions of a directory of which each machine of a job holds a part."""
 
-import atexit
-import logging
-import sys
 from collections.abc import Sequence
-from concurrent.futures import Future
-from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
-from msgspec.structs import replace
-
-from megalfs.checkpoints import unpacking
-from megalfs.checkpoints.group import Alone, Group, hear_coordinator
-from megalfs.checkpoints.machine import StrPath, errands_of, own_rank
-from megalfs.checkpoints.memory import next_turn
-from megalfs.checkpoints.packing import Packed
-from megalfs.checkpoints.restoring import Restoring
-from megalfs.checkpoints.saving import about, terms_of
-from megalfs.checkpoints.uploads import uploads_of
-from megalfs.engine.net.threads import start_daemon
-from megalfs.errors import UsageError
-from megalfs.stored import committing
-from megalfs.stored.choosing import NoVersionError, Wish
-from megalfs.stored.committing import About
-from megalfs.stored.holders import Holders
-
-log = logging.getLogger(__name__)
+from megalfs.checkpoints.job import TrainingJob
+from megalfs.checkpoints.machine import StrPath
+from megalfs.checkpoints.saving import terms_of
 
 
 class Checkpoints:
@@ -55,50 +34,40 @@ class Checkpoints:
             keep: the number of versions that stay: the newest, and its ancestors.
             every: a version whose step is a multiple of this is a milestone, and is pinned.
             to: `s3://BUCKET/PREFIX`. Milestones are copied there, and are then no longer pinned.
-            overwrite: save over versions that this job has not restored, and give them up.
+            overwrite: save over versions that this job has not restored, and give them up; or go back to a lower step.
             wait: how long to wait for machines, or for copies that make no progress.
         """
-        self._terms = terms_of(
-            name, copies=copies, keep=keep, every=every, to=to, overwrite=overwrite, wait=wait
-        )
-        self._root = root
-        self._ranks: Group | None = None
-        self._pending: Future[str] | None = None
+        terms = terms_of(name, copies=copies, keep=keep, every=every, to=to, overwrite=overwrite, wait=wait)
+        self._job = TrainingJob(terms, root)
 
     def save(
-        self, path: StrPath, *, step: int | None = None, message: str = "", wait: bool = True
+        self,
+        path: StrPath,
+        *,
+        step: int | None = None,
+        message: str = "",
+        best: bool = False,
+        wait: bool = True,
     ) -> str | None:
         """Makes one version of what all machines have at a path. The files may be changed once it returns.
 
         Args:
             path: a directory, or one file. It need not exist on every machine.
-            wait: if False, it returns after a local copy. The next call, or `close`, raises a failure.
+            best: this version stays, and is restored beside later ones, until another is saved as the best.
+            wait: if False, it returns after a local copy. The next call, or `close`, raises a failure. A process that
+                ends before either waits for the save, and exits with 1 if that fails.
 
         Returns:
             The oid of the version; None without `wait`.
 
         Raises:
-            PolicyError: this job has not restored the name's version.
-            UsageError: no machine has a file, or two have different ones at one path.
+            PolicyError: this job has not restored the name's version, or the step is below that version's.
+            UsageError: no machine has a file, or two have written different ones at one path.
             TemporaryError, SpaceError: too few machines can take the copies.
         """
-        self._await_save()
-        turn, group = next_turn(self._terms.name), self._group()
-        told = group.agree(lambda: about(self._terms, step=step, message=message), _of_one_step)
-        with ExitStack() as stack:
-            packed = stack.enter_context(Packed(self._terms, self._root))
-            told = replace(told, path=packed.copy(group, Path(path)))
-            if wait:
-                return packed.commit(group, turn, told)
-            staged = stack.pop_all()
-
-        def commit() -> str:
-            with staged:
-                return packed.commit(group, turn, told)
-
-        self._pending = start_daemon(commit)
-        self._pending.add_done_callback(partial(_warn_if_failed, self._terms.name))
-        atexit.register(self._await_save)
+        if wait:
+            return self._job.save(path, step=step, message=message, is_best=best)
+        self._job.begin_save(path, step=step, message=message, is_best=best)
         return None
 
     def restore(
@@ -112,7 +81,8 @@ class Checkpoints:
         """Puts one version, whole and verified, into a directory on every machine.
 
         Args:
-            directory: gets the version under the name that it was saved with, such as `checkpoint-500`.
+            directory: gets the version under the name that it was saved with, such as `checkpoint-500`. The best
+                version comes beside it, with the suffix `.best` if their names are equal.
             version: `step-500`, a label, or the first digits of a version. By default it is the name's.
             include: patterns of the files that this rank needs, as for `megalfs pull`. By default it needs all.
             fallback: if files of the name's version are on no machine that answers, take the newest whole ancestor.
@@ -124,56 +94,29 @@ class Checkpoints:
             NotFoundError: the wanted version is unknown, or freed.
             TemporaryError: files are missing, or too few machines answer to know that there is no version.
         """
-        self._await_save()
-        terms, group = self._terms, self._group()
-        wish = Wish(
-            name=terms.name, version=version or "", fallback=fallback, to=terms.to, wait_s=terms.wait_s
-        )
-        try:
-            restoring = Restoring(group, wish, self._root)
-        except NoVersionError:
-            return None
-        with restoring:
-            patterns = [include] if isinstance(include, str) else list(include)
-            target = unpacking.unpack(group, restoring, Path(directory), patterns, self._root)
-            restoring.succeed()
-        return str(target)
+        patterns = (include,) if isinstance(include, str) else tuple(include)
+        target = self._job.restore(Path(directory), patterns, version=version or "", fallback=fallback)
+        return None if target is None else str(target)
 
     def check(self, step: int, resume: str) -> None:
         """Raises PolicyError if a job that is at `step` could not save. `resume` is the line that the error names."""
-        self._await_save()
-        terms, turn = self._terms, next_turn(self._terms.name)
-
-        def ask() -> None:
-            told = about(terms, step=step, message="")
-            with errands_of(self._root) as errands:
-                holders = Holders(errands.node, terms.name, job=[own_rank(self._root).address])
-                errands.start(committing.check(holders, terms, turn, told, remedy=resume)).result()
-
-        hear_coordinator(self._group(), ask)
+        self._job.check(step, resume)
 
     def trainer_callback(self) -> Any:
         """A callback for the `Trainer` of transformers. It saves each checkpoint that the trainer writes."""
-        from megalfs.checkpoints.for_transformers import Saver
+        from megalfs.checkpoints.for_transformers import TrainerSaver
 
-        return Saver(self)
+        return TrainerSaver(self._job)
 
     def lightning_callback(self, **options: Any) -> Any:
-        """Lightning's `ModelCheckpoint` with these options. It also saves each checkpoint that it writes."""
+        """Lightning's `ModelCheckpoint` with these options. It saves each checkpoint that its trainer writes."""
         from megalfs.checkpoints.for_lightning import Saver
 
-        return Saver(self, **options)
+        return Saver(self._job, **options)
 
     def close(self) -> None:
         """Waits for the last save and for the uploads, and raises a failure of either."""
-        self._await_save()
-        if self._terms.to:
-            uploads, group = uploads_of(self._terms, self._root), self._group()
-            hear_coordinator(group, uploads.begin)
-            while not hear_coordinator(
-                group, uploads.has_ended
-            ):  # in turns, or the other ranks would time out
-                pass
+        self._job.close()
 
     def __enter__(self) -> Self:
         return self
@@ -181,30 +124,3 @@ class Checkpoints:
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         if kind is None:  # otherwise the other ranks may be elsewhere
             self.close()
-
-    def _group(self) -> Group:
-        distributed = sys.modules.get("torch.distributed")
-        if not (distributed and distributed.is_available() and distributed.is_initialized()):
-            self._ranks = None
-        elif self._ranks is None and distributed.get_world_size() > 1:
-            from megalfs.training.sharded.ranks import Ranks
-
-            self._ranks = Ranks()
-        return self._ranks or Alone()
-
-    def _await_save(self) -> None:
-        pending, self._pending = self._pending, None
-        if pending is not None:
-            atexit.unregister(self._await_save)
-            pending.result()
-
-
-def _of_one_step(ranks: list[About]) -> list[About]:
-    if len(steps := {each.step for each in ranks}) > 1:
-        raise UsageError(f"the ranks save different steps: {', '.join(sorted(map(str, steps))[:8])}")
-    return ranks
-
-
-def _warn_if_failed(name: str, done: Future[str]) -> None:
-    if (error := done.exception()) is not None:
-        log.warning("a checkpoint of %s is not saved: %s", name, error)

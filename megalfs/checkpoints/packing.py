@@ -1,21 +1,25 @@
 """Copies the files that a trainer has written, and saves those copies. A hard link would change with its file."""
 
 import hashlib
+import logging
 import os
 import secrets
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
+import msgspec
 from msgspec.structs import replace
 
 from megalfs import on_disk
 from megalfs.api.arguments import root_of, settings_with, store_of
-from megalfs.checkpoints.core.dealing import Dealt, Seen, deal, joined
-from megalfs.checkpoints.group import Group, all_do
+from megalfs.checkpoints.core.dealing import Dealt, DiskView, Seen, deal, joined
+from megalfs.checkpoints.files import files_at, status_of
+from megalfs.checkpoints.group import RankGroup, all_do
 from megalfs.checkpoints.machine import StrPath, errands_of, own_rank
+from megalfs.checkpoints.memory import is_written
 from megalfs.checkpoints.saving import Saving
 from megalfs.engine.chunk.tree import TreeEntry
 from megalfs.engine.disk.copying import copy_file, reflink
@@ -30,20 +34,56 @@ from megalfs.stored.holders import Holders
 from megalfs.stored.messages import FILES_MAX, flat_name
 from megalfs.stored.saves import Saves
 
-_Listing = tuple[str, str, list[Seen]]  # a rank's root, its name for the version, and its files
+log = logging.getLogger(__name__)
 
 
-def files_at(path: Path) -> Iterator[tuple[str, Path]]:
-    """The files of a directory by their paths in it, or one file by its name. Symlinks are followed."""
+class _Listing:
+    """What the ranks see at a path. Of those that see the same, only the first sends its list."""
 
-    def fail(error: OSError) -> None:
-        raise error
+    def __init__(self, run: str, path: Path, root: StrPath | None) -> None:
+        self._run, self._path, self._root = run, path, root
+        self.files: dict[str, Path] = {}
+        self._name, self._own = "", DiskView((), (), frozenset())
+        self._roots: list[str] = []  # these two only on the coordinator
+        self._ranks: dict[bytes, list[int]] = {}
 
-    if on_disk.is_dir(path):
-        for folder, _, names in os.walk(path, onerror=fail, followlinks=True):
-            yield from ((str(Path(folder, each).relative_to(path)), Path(folder, each)) for each in names)
-    elif os.path.lexists(path):
-        yield path.name, path
+    def make(self) -> tuple[str, bytes]:
+        """Returns this rank's root, and a digest of its view."""
+        path, seen, written = self._path, [], []
+        with map_os_errors(f"cannot read {str(path)!r}"):
+            self._name = (path.name or path.resolve().name) + ("/" if on_disk.is_dir(path) else "")
+            for name, file in sorted(files_at(path)):
+                if (status := status_of(file)) is None:
+                    log.warning("%s is a broken symlink, and is not saved", escape_for_terminal(str(file)))
+                    continue
+                self.files[name] = file
+                seen.append(_seen(name, status))
+                if is_written(self._run, status):
+                    written.append(name)
+        self._own = DiskView((), seen, frozenset(written))
+        return own_rank(self._root).key, hashlib.sha256(msgspec.msgpack.encode((seen, written))).digest()
+
+    def first_of_each_view(self, made: list[tuple[str, bytes]]) -> list[bool]:
+        for rank, (root, digest) in enumerate(made):
+            self._roots.append(root)
+            self._ranks.setdefault(digest, []).append(rank)
+        return [self._ranks[digest][0] == rank for rank, (_, digest) in enumerate(made)]
+
+    def view(self) -> tuple[str, DiskView]:
+        return self._name, self._own
+
+    def deal(self, sent: list[tuple[str, DiskView] | None]) -> list[tuple[str, list[Dealt]]]:
+        """Returns each rank's files, with the name that the version has."""
+        names, views = [], []
+        for (name, view), ranks in zip(filter(None, sent), self._ranks.values(), strict=True):
+            if view.files:
+                names.append(name)
+                views.append(replace(view, ranks=ranks))
+        if not views:
+            raise UsageError(f"no machine of the job has a file at {str(self._path)!r}")
+        if len({each.path for view in views for each in view.files}) >= FILES_MAX:
+            raise UsageError(f"a checkpoint has fewer than {FILES_MAX:,} files")
+        return [(names[0], each) for each in deal(self._roots, views)]
 
 
 class Packed:
@@ -54,32 +94,17 @@ class Packed:
         self._stack = ExitStack()
         self._dealt: list[tuple[Dealt, Path]] = []
 
-    def copy(self, group: Group, path: Path) -> str:
+    def copy(self, group: RankGroup, path: Path) -> str:
         """Copies this rank's share, once no rank writes any more. Returns the commit's `path` when all ranks have."""
-        files: dict[str, Path] = {}
-
-        def listed() -> _Listing:
-            with map_os_errors(f"cannot read {str(path)!r}"):
-                files.update(files_at(path))
-                name = (path.name or path.resolve().name) + ("/" if on_disk.is_dir(path) else "")
-                return own_rank(self._root).key, name, [_seen(*each) for each in files.items()]
-
-        def decide(ranks: list[_Listing]) -> Sequence[tuple[str, list[Dealt]]]:
-            if (name := next((name for _, name, seen in ranks if seen), None)) is None:
-                raise UsageError(f"no machine of the job has a file at {str(path)!r}")
-            if len({each.path for _, _, seen in ranks for each in seen}) >= FILES_MAX:
-                raise UsageError(f"a checkpoint has fewer than {FILES_MAX:,} files")
-            return [(name, each) for each in deal([each[0] for each in ranks], [each[2] for each in ranks])]
-
-        name, dealt = group.agree(listed, decide)
-        all_do(group, lambda: self._copy(dealt, files))
+        listing = _Listing(self._terms.name, path, self._root)
+        is_first = group.agree(listing.make, listing.first_of_each_view)
+        name, dealt = group.agree(lambda: listing.view() if is_first else None, listing.deal)
+        all_do(group, lambda: self._copy(dealt, listing.files))
         return name
 
     def _copy(self, dealt: Sequence[Dealt], files: dict[str, Path]) -> None:
-        name, store = (
-            self._terms.name,
-            self._stack.enter_context(store_of(Root.open(root_of(self._root), create=True))),
-        )
+        name = self._terms.name
+        store = self._stack.enter_context(store_of(Root.open(root_of(self._root), create=True)))
         saves = Saves(store, settings_with())
         if dealt and saves.has_killed(name):
             with errands_of(self._root, is_hasty=True) as errands:
@@ -87,16 +112,14 @@ class Packed:
         self._stack.callback(saves.remove, name, self._waiting)
         self._stack.enter_context(saves.lock(name, self._waiting))
         for each in dealt:
-            source, copy = (
-                files[each.path].resolve(),
-                saves.folder(name, self._waiting) / flat_name(each.path),
-            )
+            source = files[each.path].resolve()
+            copy = saves.folder(name, self._waiting) / flat_name(each.path)
             with map_os_errors(f"cannot copy {str(source)!r} to {str(saves.directory)!r}"):
                 if not reflink(source, copy):
                     copy_file(source, copy)
             self._dealt.append((each, copy))
 
-    def commit(self, group: Group, turn: Turn, told: About) -> str:
+    def commit(self, group: RankGroup, turn: Turn, told: About) -> str:
         """Makes the copies of all ranks a version. Returns its oid."""
         with Saving(group, self._terms, turn, told, self._root) as saving:
             return group.agree(
@@ -126,8 +149,7 @@ class Packed:
         self._stack.close()
 
 
-def _seen(name: str, path: Path) -> Seen:
-    status = path.stat()
+def _seen(name: str, status: os.stat_result) -> Seen:
     fault = path_fault(name) or (None if stat.S_ISREG(status.st_mode) else "it is no regular file")
     if fault is not None:
         raise UsageError(f"'{escape_for_terminal(name)}' cannot be saved: {fault}")

@@ -3,10 +3,11 @@
 import asyncio
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing
-from typing import BinaryIO, Self
+from contextlib import ExitStack, closing
+from copy import copy
+from typing import Self
 
-from megalfs.checkpoints.group import Group
+from megalfs.checkpoints.group import RankGroup
 from megalfs.checkpoints.machine import Rank, StrPath, errands_of, own_rank
 from megalfs.checkpoints.memory import note_absence, note_restore
 from megalfs.checkpoints.progress import Progress
@@ -43,7 +44,7 @@ def chosen_for(wish: Wish, ranks: Sequence[Rank], root: StrPath | None) -> Chose
 class Restoring:
     """One rank's part of a restore. The version stays until this is closed. Methods block."""
 
-    def __init__(self, group: Group, wish: Wish, root: StrPath | None) -> None:
+    def __init__(self, group: RankGroup, wish: Wish, root: StrPath | None) -> None:
         """Chooses the version. All ranks must call it.
 
         Raises:
@@ -51,8 +52,8 @@ class Restoring:
             NotFoundError: the wanted version is unknown, or freed.
             TemporaryError: files are missing, or too few machines answer.
         """
-        self._wish, self._root = wish, root
-        self._lock: BinaryIO | None = None  # only the rank that chooses has it
+        self._wish, self._root, self.wait_s = wish, root, wish.wait_s
+        self._locks, self._has_chosen = ExitStack(), False  # only the rank that chooses has locks
         chosen = group.agree(lambda: own_rank(root), lambda ranks: [self._choose(ranks)] * len(ranks))
         if isinstance(chosen, NoVersionError):
             raise chosen
@@ -62,14 +63,25 @@ class Restoring:
                 f"{wish.name}: restoring the earlier version {chosen.commit.oid[:12]}, since {chosen.skipped}"
             )
             warnings.warn(text, stacklevel=1)
+        if chosen.is_best_lost:
+            warnings.warn(f"{wish.name}: the best checkpoint before this version is gone", stacklevel=1)
+
+    def of_best(self) -> Restoring | None:
+        """Reads the best version, if that is an earlier one. It ends with this restore."""
+        if self.chosen.best is None:
+            return None
+        other = copy(self)
+        other.chosen = self.chosen.best
+        return other
 
     def _choose(self, ranks: Sequence[Rank]) -> Chosen | NoVersionError:
         chosen = chosen_for(self._wish, ranks, self._root)
         if isinstance(chosen, Chosen):
             with errands_of(self._root) as errands:
-                self._lock = Saves(errands.node.store, errands.node.settings).lock(
-                    self._wish.name, chosen.commit.save
-                )
+                saves, self._has_chosen = Saves(errands.node.store, errands.node.settings), True
+                self._locks.enter_context(saves.lock(self._wish.name, chosen.commit.save))
+                if chosen.best is not None:
+                    self._locks.enter_context(saves.lock(self._wish.name, chosen.best.commit.save))
         return chosen
 
     def read(
@@ -84,7 +96,7 @@ class Restoring:
         sizes = {path: sum(end - start for start, end in runs_of(each)) for path, each in spans.items()}
         with (
             errands_of(self._root) as errands,
-            closing(Progress(wish.name, sum(sizes.values()), is_shown=self._lock is not None)) as progress,
+            closing(Progress(wish.name, sum(sizes.values()), is_shown=self._has_chosen)) as progress,
         ):
             store, saves = errands.node.store, Saves(errands.node.store, errands.node.settings)
             with saves.lock(wish.name, chosen.commit.save):
@@ -92,11 +104,8 @@ class Restoring:
                     Milestones(wish.to, wish.name).download(errands, chosen.commit, map(chosen.file, spans))
                 else:
                     saves.put(chosen.note, has_moved=True)
-                whole = [
-                    path
-                    for path, entry in ((each, chosen.entries[each]) for each in spans if stores)
-                    if sizes[path] >= WHOLE_SHARE * entry.size and not store.holds(entry.oid)
-                ]
+                lacking = [path for path in spans if stores and not store.holds(chosen.entries[path].oid)]
+                whole = [path for path in lacking if sizes[path] >= WHOLE_SHARE * chosen.entries[path].size]
                 bringing = errands.start(self._bring(errands, whole, progress.arrived)) if whole else None
                 brought = set(whole)
                 for path in [*sorted(spans.keys() - brought), *whole]:
@@ -120,8 +129,7 @@ class Restoring:
 
     def close(self) -> None:
         """Lets the version be freed again."""
-        if self._lock is not None:
-            self._lock.close()
+        self._locks.close()
 
     def __enter__(self) -> Self:
         return self

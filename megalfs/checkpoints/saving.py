@@ -10,17 +10,19 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.api.arguments import seconds_of
-from megalfs.checkpoints.group import Group
+from megalfs.checkpoints.group import RankGroup
 from megalfs.checkpoints.machine import Rank, StrPath, errands_of, own_rank
-from megalfs.checkpoints.uploads import uploads_of
+from megalfs.checkpoints.uploads import MilestoneUploads
 from megalfs.engine.chunk.tree import TreeEntry
 from megalfs.engine.protocol.names import parse_name
 from megalfs.engine.protocol.remarks import parse_message, parse_step
 from megalfs.errors import UsageError
 from megalfs.stored import committing
 from megalfs.stored.committing import About, Intent, Share, Terms
+from megalfs.stored.copying import Copying
 from megalfs.stored.core.lineage import KEEP_MAX, Commit, Turn
-from megalfs.stored.messages import flat_name
+from megalfs.stored.holders import Holders
+from megalfs.stored.messages import File, flat_name
 from megalfs.stored.saves import Saves
 from megalfs.syntax.urls import parse_s3_url
 
@@ -42,7 +44,7 @@ def terms_of(
     )
 
 
-def about(terms: Terms, *, step: int | None, message: str) -> About:
+def about(terms: Terms, *, step: int | None, message: str, is_best: bool = False) -> About:
     """Checks what a user says of one version; raises UsageError."""
     if terms.to and not terms.every:
         raise UsageError("to= copies the milestones, so it needs every=")
@@ -50,7 +52,7 @@ def about(terms: Terms, *, step: int | None, message: str) -> About:
         raise UsageError("every= chooses milestones by their step, so each save needs step=")
     step = parse_step(step)
     is_milestone = step is not None and terms.every is not None and step % terms.every == 0
-    return About(step, parse_message(message), "", is_milestone)
+    return About(step, parse_message(message), "", is_milestone, is_best)
 
 
 class Files(Struct):
@@ -71,7 +73,7 @@ class Files(Struct):
 class Saving:
     """One rank's part of a save. The save counts as running until the coordinator closes it. Methods block."""
 
-    def __init__(self, group: Group, terms: Terms, turn: Turn, told: About, root: StrPath | None) -> None:
+    def __init__(self, group: RankGroup, terms: Terms, turn: Turn, told: About, root: StrPath | None) -> None:
         """Chooses the machines that copy each rank's files. All ranks must call it.
 
         Raises:
@@ -79,9 +81,8 @@ class Saving:
             TemporaryError: too few machines answer.
         """
         self._terms, self._root = terms, root
-        self._intent = Intent(
-            terms, turn, told, ()
-        )  # only the coordinator learns of the job, and has the lock
+        # Only the coordinator learns of the job, and has the lock.
+        self._intent = Intent(terms, turn, told, ())
         self._lock: BinaryIO | None = None
         self._share = group.agree(lambda: own_rank(root), self._begin)
         self.rank = self._share.rank
@@ -107,13 +108,30 @@ class Saving:
             with saves.lock(name, share.save):
                 yield Files(saves.folder(name, share.save), add)
 
+    def await_copies(self, entries: Iterable[TreeEntry]) -> None:
+        """On the coordinator: does the long part of `commit` ahead of it."""
+        files = {
+            flat_name(each.path): File(flat_name(each.path), each.oid.raw, each.size) for each in entries
+        }
+
+        async def secure(holders: Holders) -> None:
+            copying = Copying(
+                holders, self._share.save, self._terms.copies, is_pinned=self._intent.about.is_milestone
+            )
+            await holders.find()
+            await copying.find_takers()
+            await copying.secure(files, wait_s=self._terms.wait_s)
+
+        with errands_of(self._root, is_hasty=True) as errands:
+            errands.start(secure(self._intent.holders(errands.node))).result()
+
     def commit(self, entries: Iterable[TreeEntry]) -> Commit:
         """On the coordinator: waits for the copies of all ranks' files, and moves the name."""
         with self, errands_of(self._root, is_hasty=True) as errands:
             work = committing.commit(errands.node, self._intent, self._share, list(entries))
             commit = errands.start(work).result()
         if self._terms.to and commit.is_milestone:
-            uploads_of(self._terms, self._root).begin()
+            MilestoneUploads(self._terms, self._root).begin()
         return commit
 
     def close(self) -> None:

@@ -1,19 +1,21 @@
 """Writes a version as the directory, or the file, that was saved. One rank does that for all that share a disk."""
 
+import hashlib
 import itertools
 import os
+import secrets
 import shutil
 import warnings
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
 from megalfs import on_disk
 from megalfs.api.arguments import root_of, settings_with, store_of
-from megalfs.checkpoints.group import Group, all_do
+from megalfs.checkpoints.files import files_at, status_of
+from megalfs.checkpoints.group import RankGroup, all_do, hear_coordinator
 from megalfs.checkpoints.machine import StrPath, own_rank
-from megalfs.checkpoints.packing import files_at
 from megalfs.checkpoints.restoring import Restoring
 from megalfs.cpus import side_by_side
 from megalfs.engine.chunk.tree import TreeEntry
@@ -23,37 +25,139 @@ from megalfs.engine.protocol.pathrules import name_fault, set_aside_name
 from megalfs.engine.pull.patterns import Filter, Selecting
 from megalfs.engine.store.root import Root
 from megalfs.engine.store.verify import stamp_holding
+from megalfs.errors import TemporaryError
+from megalfs.stored.copying import waiting
 from megalfs.stored.core.lineage import STEP, Commit
+from megalfs.stored.holders import shown
 from megalfs.stored.reading import whole_file
 from megalfs.stored.saves import Saves
 
+Patterns = tuple[str, ...]
+BEST = ".best"
+
 
 def unpack(
-    group: Group, restoring: Restoring, parent: Path, include: Sequence[str], root: StrPath | None
-) -> Path:
-    """Returns the version's path in `parent`, once every rank has its files there."""
-    chosen = restoring.chosen
-    target = parent / _name_of(chosen.commit)
+    group: RankGroup, restoring: Restoring, parent: Path, include: Patterns, root: StrPath | None
+) -> tuple[Path, Path | None]:
+    """Returns the paths of the version and of the best one in `parent`, once every rank has its files there."""
+    commit = restoring.chosen.commit
+    target = parent / _name_of(commit)
+    best_target = target if commit.best == commit.save else None
+    disk = _disk_of(group, parent)
+    if (
+        best := restoring.of_best()
+    ) is not None:  # first, since trainers take the later directory for the newer
+        best_target = parent / _name_of(best.chosen.commit)
+        if best_target == target:
+            best_target = target.with_name(target.name + BEST)
+        _unpack(group, best, best_target, disk, include, root)
+    _unpack(group, restoring, target, disk, include, root)
+    return target, best_target
 
-    def make_parent() -> None:
+
+def _disk_of(group: RankGroup, parent: Path) -> str:
+    """A word that two ranks have in common only if one sees what the other writes into a directory.
+
+    Numbers of inodes and devices prove nothing, since machines may start from one image.
+    """
+    probe = parent / f".megalfs-{hear_coordinator(group, partial(secrets.token_hex, 8))}"
+    word = own = secrets.token_hex(8)
+
+    def leave_word() -> None:
         with map_os_errors(f"cannot make {str(parent)!r}"):
             parent.mkdir(parents=True, exist_ok=True)
+        # Another rank was first, or the directory is read-only.
+        with suppress(OSError), probe.open("x") as file:
+            file.write(own)
 
-    def wanted() -> tuple[tuple[int, int], list[str]]:
-        with closing(Selecting(Filter.of(include, ()))) as selects:
-            return (parent.stat().st_ino, parent.stat().st_ctime_ns), list(filter(selects, chosen.entries))
+    def read_word() -> None:
+        nonlocal word
+        with suppress(OSError):  # this rank then looks after its own files
+            word = probe.read_text() or own
 
-    def first_ranks(ranks: list[tuple[tuple[int, int], list[str]]]) -> list[set[str]]:
-        paths: list[set[str]] = [set() for _ in ranks]
-        first: dict[tuple[int, int], int] = {}
-        for rank, (disk, own) in enumerate(ranks):
-            paths[first.setdefault(disk, rank)].update(own)
-        return paths
+    try:
+        all_do(group, leave_word)
+        all_do(group, read_word)
+    finally:
+        with suppress(OSError):  # another rank has removed it
+            probe.unlink()
+    return word
 
-    all_do(group, make_parent)
-    paths = group.agree(wanted, first_ranks)
-    all_do(group, lambda: _write(restoring, target, paths, root) if paths else None)
-    return target
+
+def _unpack(
+    group: RankGroup, restoring: Restoring, target: Path, disk: str, include: Patterns, root: StrPath | None
+) -> None:
+    """The first rank of each disk writes. Then each rank checks that it sees those files."""
+    entries = restoring.chosen.entries
+
+    def first_ranks(ranks: list[tuple[str, Patterns]]) -> list[set[Patterns]]:
+        duties: list[set[Patterns]] = [set() for _ in ranks]
+        first: dict[str, int] = {}
+        for rank, (word, patterns) in enumerate(ranks):
+            duties[first.setdefault(word, rank)].add(patterns)
+        return duties
+
+    duty = group.agree(lambda: (disk, include), first_ranks)
+
+    def write() -> tuple[str, Patterns, dict[Patterns, bytes]]:
+        paths = {patterns: _selected(entries, patterns) for patterns in duty}
+        if wanted := set[str]().union(*paths.values()):
+            _write(restoring, target, wanted, root)
+        return disk, include, {patterns: _digest(restoring, target, each) for patterns, each in paths.items()}
+
+    def digests(ranks: list[tuple[str, Patterns, dict[Patterns, bytes]]]) -> list[bytes]:
+        written = {word: found for word, _, found in ranks if found}
+        return [written[word][patterns] for word, patterns, _ in ranks]
+
+    digest = group.agree(write, digests)
+    all_do(group, lambda: waiting(restoring.wait_s).run(partial(_check, restoring, target, include, digest)))
+
+
+def _selected(paths: Iterable[str], include: Patterns) -> list[str]:
+    with closing(Selecting(Filter.of(include, ()))) as selects:
+        return list(filter(selects, paths))
+
+
+def _place_of(restoring: Restoring, target: Path, path: str) -> Path:
+    return target if _is_file(restoring) else target / path
+
+
+def _is_file(restoring: Restoring) -> bool:
+    commit = restoring.chosen.commit
+    return list(restoring.chosen.entries) == [commit.path] == [_name_of(commit)]
+
+
+def _digest(restoring: Restoring, target: Path, paths: Iterable[str]) -> bytes:
+    """Of the sizes and times of some files."""
+    digest = hashlib.sha256()
+    with map_os_errors(f"cannot read {str(target)!r}"):
+        for path in paths:
+            status = status_of(_place_of(restoring, target, path))
+            digest.update(repr(status and (status.st_size, status.st_mtime_ns)).encode())
+    return digest.digest()
+
+
+def _check(restoring: Restoring, target: Path, include: Patterns, digest: bytes) -> None:
+    """A network file system may show another machine's files late, or with other times. Then their bytes decide."""
+    paths = _selected(restoring.chosen.entries, include)
+    if _digest(restoring, target, paths) == digest:
+        return
+    with map_os_errors(f"cannot read {str(target)!r}"):
+        entries = {path: restoring.chosen.entries[path] for path in paths}
+        lacking = entries.keys() - _equal(_found(restoring, target), entries)
+    if lacking:
+        raise TemporaryError(
+            f"this machine does not see the restored {shown(lacking)} in {str(target)!r}",
+            hint="restore into a directory that is shared as a whole, or not at all",
+        )
+
+
+def _found(restoring: Restoring, target: Path) -> dict[str, Path]:
+    """The files at the target, by their paths in the version. Broken symlinks are not among them."""
+    found = {path: file for path, file in files_at(target) if status_of(file) is not None}
+    if _is_file(restoring) and found == {target.name: target}:
+        return {restoring.chosen.commit.path: target}
+    return found
 
 
 def _name_of(commit: Commit) -> str:
@@ -66,14 +170,14 @@ def _name_of(commit: Commit) -> str:
 def _write(restoring: Restoring, target: Path, paths: Collection[str], root: StrPath | None) -> None:
     """New files wait in a hidden directory. Processes without a group take turns, and find the others' work done."""
     commit, entries = restoring.chosen.commit, restoring.chosen.entries
-    is_file = list(entries) == [commit.path] == [target.name]
+    is_file = _is_file(restoring)
     hidden = target.with_name(f".{own_rank(root).key[-12:]}.megalfs-restore")
     with (
         store_of(Root.open(root_of(root), create=True)) as store,
         Saves(store, settings_with()).turn(commit.name, "restore"),
         map_os_errors(f"cannot write {str(target)!r}"),
     ):
-        found = dict(files_at(target))
+        found = _found(restoring, target)
         good = _equal(found, entries)
         shutil.rmtree(hidden, ignore_errors=True)
         differs = len(good) < len(found) or (os.path.lexists(target) and on_disk.is_dir(target) == is_file)
@@ -91,7 +195,7 @@ def _write(restoring: Restoring, target: Path, paths: Collection[str], root: Str
                     hidden.rename(target)
                     return
             for path in lacking:
-                (place := target if is_file else target / path).parent.mkdir(parents=True, exist_ok=True)
+                (place := _place_of(restoring, target, path)).parent.mkdir(parents=True, exist_ok=True)
                 (hidden / path).rename(place)
         finally:
             shutil.rmtree(hidden, ignore_errors=True)

@@ -4,7 +4,6 @@ A milestone is pinned until its upload has ended. So the next job takes up what 
 """
 
 import logging
-from concurrent.futures import Future, wait
 from contextlib import suppress
 
 from megalfs.checkpoints.group import Alone
@@ -25,28 +24,19 @@ from megalfs.stored.tidying import tidy
 
 log = logging.getLogger(__name__)
 
-TURN_S = 5.0
 
-
-class Uploads:
-    """The uploads of one run in this process."""
+class MilestoneUploads:
+    """The uploads of one run."""
 
     def __init__(self, terms: Terms, root: StrPath | None) -> None:
         self._terms, self._root = terms, root
-        self._running: Future[None] | None = None
 
     def begin(self) -> None:
-        """Uploads every milestone that waits, after the uploads that are running."""
-        self._running = start_daemon(self._upload_all)
+        """Uploads in the background, and warns of a failure."""
+        start_daemon(self.finish)
 
-    def has_ended(self) -> bool:
-        """Waits a moment for the last `begin`, and raises its failure."""
-        assert self._running is not None
-        if is_done := bool(wait([self._running], TURN_S).done):
-            self._running.result()
-        return is_done
-
-    def _upload_all(self) -> None:
+    def finish(self) -> None:
+        """Uploads every milestone that waits, after the uploads that are running. Raises the first failure."""
         name, failures = self._terms.name, []
         with (
             errands_of(self._root) as errands,
@@ -59,7 +49,11 @@ class Uploads:
                 if not (commit.is_milestone and run.is_pinned(commit.save)) or (pin and pin.bucket):
                     continue
                 try:
-                    self._upload(commit)
+                    if (best := run.commits.get(commit.best or "")) and best != commit:
+                        self._upload(
+                            best, saved_s=commit.seq
+                        )  # a job that resumes from the bucket needs it too
+                    self._upload(commit, saved_s=commit.seq)
                 except MegalfsError as error:
                     log.warning(
                         "step %s of %s is not in %s: %s", commit.step, name, self._terms.to, error.line
@@ -73,7 +67,7 @@ class Uploads:
         if failures:
             raise failures[0]
 
-    def _upload(self, commit: Commit) -> None:
+    def _upload(self, commit: Commit, *, saved_s: int) -> None:
         terms = self._terms
         wish = Wish(name=terms.name, version=commit.oid, fallback=False, to="", wait_s=terms.wait_s)
         bucket = Milestones(terms.to, terms.name)
@@ -81,13 +75,5 @@ class Uploads:
             entries = list(restoring.chosen.entries.values())
             for each in entries:
                 blocks = restoring.read({each.path: whole_file(each.size)}, stores=False)
-                bucket.put_file(each.oid, each.size, (view for _, _, view in blocks), saved_s=commit.seq)
+                bucket.put_file(each.oid, each.size, (view for _, _, view in blocks), saved_s=saved_s)
             bucket.put_version(commit, Tree.of(entries))
-
-
-_uploads: dict[tuple[Terms, str], Uploads] = {}
-
-
-def uploads_of(terms: Terms, root: StrPath | None) -> Uploads:
-    """One object for all saves of a run, since `megalfs.dcp` has a new `Writer` for each."""
-    return _uploads.setdefault((terms, str(root)), Uploads(terms, root))

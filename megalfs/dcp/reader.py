@@ -10,10 +10,10 @@ from torch.distributed.checkpoint import LoadPlan, LoadPlanner, Metadata, Storag
 from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 
 from megalfs.api.arguments import seconds_of
-from megalfs.checkpoints.group import all_do, hear_coordinator
+from megalfs.checkpoints.group import InRounds, all_do, hear_coordinator
 from megalfs.checkpoints.machine import StrPath
 from megalfs.checkpoints.restoring import Restoring, chosen_for
-from megalfs.dcp.ranks import METADATA, CallersRanks, refuse_id
+from megalfs.dcp.ranks import METADATA, CallersRanks, for_thread, refuse_id
 from megalfs.dcp.values import load_metadata, load_value
 from megalfs.engine.protocol.names import parse_name
 from megalfs.errors import PolicyError, UsageError
@@ -72,7 +72,7 @@ class Reader(StorageReader):
 
     def read_metadata(self) -> Metadata:
         """The coordinator chooses the version for all ranks. An error of any rank is raised on all of them."""
-        self._restoring = restoring = Restoring(ranks := CallersRanks(), self._wish, self._root)
+        self._restoring = restoring = Restoring(ranks := InRounds(CallersRanks()), self._wish, self._root)
         self.version, self.step = restoring.chosen.commit.oid, restoring.chosen.commit.step
         if (entry := restoring.chosen.entries.get(METADATA)) is None:
             restoring.close()
@@ -115,7 +115,7 @@ class Reader(StorageReader):
                     _load(item, self._places[item.storage_index], view, planner)
 
         with restoring:
-            all_do(CallersRanks(), load)
+            all_do(InRounds(CallersRanks()), for_thread(load))
             restoring.succeed()
         done: torch.futures.Future[None] = torch.futures.Future()
         done.set_result(None)
@@ -135,7 +135,8 @@ def _span(place: Any, item: ReadItem) -> Span:
 def _load(item: ReadItem, place: Any, view: memoryview, planner: LoadPlanner) -> None:
     offsets = list(item.storage_offsets)
     if (raw := getattr(place, "raw", None)) is None:
-        value = load_value(item.storage_index.fqn, view)
+        keeps_devices = item.type == LoadItemType.BYTE_IO and torch.cuda.is_available()
+        value = load_value(item.storage_index.fqn, view, device=None if keeps_devices else "cpu")
     elif not view:
         return
     else:

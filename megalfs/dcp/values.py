@@ -28,13 +28,13 @@ _METADATA_CLASSES = {
 _allowing = threading.Lock()  # torch has one list of allowed classes for the process
 
 
-def load_value(key: str, content: memoryview) -> Any:
-    """What `torch.save` has written. Raises PolicyError for a class that is not allowed."""
+def load_value(key: str, content: memoryview, *, device: str | None = "cpu") -> Any:
+    """What `torch.save` has written. With no device, tensors keep theirs. Raises PolicyError for a forbidden class."""
     with _allowing:
         taken = _allowed_by_user()
         with torch.serialization.safe_globals([each for each in _allowed() if each[1] not in taken]):
             try:
-                return torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
+                return torch.load(io.BytesIO(content), map_location=device, weights_only=True)
             except (pickle.UnpicklingError, RuntimeError, TypeError) as error:
                 why = str(error).partition("WeightsUnpickler error:")[2].strip() or str(error)
                 raise PolicyError(

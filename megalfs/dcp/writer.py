@@ -12,6 +12,7 @@ import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -22,19 +23,22 @@ from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 from torch.distributed.checkpoint.staging import BlockingAsyncStager
 from torch.distributed.checkpoint.storage import WriteResult
 
+from megalfs.checkpoints.group import InRounds
 from megalfs.checkpoints.machine import StrPath
 from megalfs.checkpoints.memory import next_turn
 from megalfs.checkpoints.saving import Saving, about, terms_of
-from megalfs.checkpoints.uploads import uploads_of
+from megalfs.checkpoints.uploads import MilestoneUploads
 from megalfs.cpus import Work, side_by_side
-from megalfs.dcp.ranks import METADATA, CallersRanks, refuse_id
+from megalfs.dcp.ranks import METADATA, CallersRanks, for_thread, refuse_id
 from megalfs.dcp.staging import Loan, stager_of
 from megalfs.dcp.values import load_metadata, load_value
 from megalfs.devices.device import Queue, queue_of
+from megalfs.engine.chunk.tree import TreeEntry
 from megalfs.engine.disk.files import write_atomic
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.errors import PolicyError, UsageError
 from megalfs.stored.core.lineage import Turn
+from megalfs.stored.messages import FILES_MAX
 
 FIRST_FILE_BYTES = 8 << 20  # the first files are short, so that the link has work early
 FILE_BYTES = 256 << 20
@@ -77,6 +81,7 @@ class Writer(StorageWriter, BlockingAsyncStager):
         *,
         step: int | None = None,
         message: str = "",
+        best: bool = False,
         copies: int = 2,
         keep: int = 2,
         every: int | None = None,
@@ -91,7 +96,7 @@ class Writer(StorageWriter, BlockingAsyncStager):
         self._terms = terms_of(
             name, copies=copies, keep=keep, every=every, to=to, overwrite=overwrite, wait=wait
         )
-        self._about, self._root = about(self._terms, step=step, message=message), root
+        self._about, self._root = about(self._terms, step=step, message=message, is_best=best), root
         self._staged = collections.deque[_Staged]()
         next_turn(self._terms.name)  # a process that is forked from now on belongs to this job
 
@@ -119,9 +124,7 @@ class Writer(StorageWriter, BlockingAsyncStager):
         """Frees the buffer of `async_save`. With `to=`, the first rank waits for the bucket, and raises a failure."""
         stager_of(self._terms.name).close()
         if self._terms.to and not (torch.distributed.is_initialized() and torch.distributed.get_rank()):
-            (uploads := uploads_of(self._terms, self._root)).begin()
-            while not uploads.has_ended():
-                pass
+            MilestoneUploads(self._terms, self._root).finish()
 
     def reset(self, checkpoint_id: StrPath | None = None) -> None:
         """Called by torch before a save."""
@@ -139,7 +142,7 @@ class Writer(StorageWriter, BlockingAsyncStager):
         _running.loan = save.loan
         if save.loan is not None:
             save.loan.begin()
-        _running.saving = Saving(CallersRanks(), self._terms, save.turn, self._about, self._root)
+        _running.saving = Saving(InRounds(CallersRanks()), self._terms, save.turn, self._about, self._root)
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         """Called on every rank."""
@@ -151,32 +154,46 @@ class Writer(StorageWriter, BlockingAsyncStager):
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
-        """Changes nothing."""
+        """Refuses too many files before any is written."""
+        count = sum(len(list(_files(each.items, len(plans)))) for each in plans)
+        if count + 1 >= FILES_MAX:
+            raise UsageError(
+                f"{len(plans):,} ranks would write {count:,} files, and a checkpoint has fewer than {FILES_MAX:,}"
+            )
         return plans
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> torch.futures.Future[list[WriteResult]]:
-        """Writes and publishes this rank's files."""
-        saving, written = _running.saving, []
+        """Writes and publishes this rank's files. It waits for their copies here, where no time-out of torch runs."""
+        saving, loan, ranks = _running.saving, _running.loan, CallersRanks()
         assert saving is not None
-        with saving.files() as files:
-            dealt = {
-                f"{saving.rank}_{number}.distcp": items for number, items in enumerate(_files(plan.items))
-            }
-            works = (_work(files.place_of(path), items, planner) for path, items in dealt.items())
-            with closing(side_by_side(works)) as writing:
-                for path, results in zip(dealt, writing, strict=True):
-                    written.append((results, files.add(path, True)))
-            if _running.loan is not None:
-                _running.loan.end()
-            entries = [(results, adding.result()) for results, adding in written]
+        dealt = {
+            f"{saving.rank}_{at}.distcp": items for at, items in enumerate(_files(plan.items, ranks.count))
+        }
+        written: list[WriteResult] = []
+
+        def write() -> list[TreeEntry]:
+            added = []
+            with saving.files() as files:
+                works = (_work(files.place_of(path), items, planner) for path, items in dealt.items())
+                with closing(side_by_side(works)) as writing:
+                    for path, results in zip(dealt, writing, strict=True):
+                        added.append((results, files.add(path, True)))
+                if loan is not None:
+                    loan.end()
+                for results, adding in added:
+                    entry = adding.result()
+                    written.extend(
+                        dataclasses.replace(each, storage_data=(each.storage_data, entry)) for each in results
+                    )
+            return [adding.result() for _, adding in added]
+
+        def await_copies(entries: list[list[TreeEntry]]) -> list[None]:
+            saving.await_copies(chain.from_iterable(entries))
+            return [None] * len(entries)
+
+        InRounds(ranks).agree(for_thread(write), await_copies)
         done: torch.futures.Future[list[WriteResult]] = torch.futures.Future()
-        done.set_result(
-            [
-                dataclasses.replace(each, storage_data=(each.storage_data, entry))
-                for some, entry in entries
-                for each in some
-            ]
-        )
+        done.set_result(written)
         return done
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
@@ -204,9 +221,10 @@ def _size(item: WriteItem) -> int:
     return item.tensor_storage_size() or 0
 
 
-def _files(items: Sequence[WriteItem]) -> Iterator[list[WriteItem]]:
+def _files(items: Sequence[WriteItem], rank_count: int) -> Iterator[list[WriteItem]]:
     """Deals items to files. Every rank of a restore reads the items that are no shards, so these lie apart."""
-    limit = FIRST_FILE_BYTES
+    bytes_min = sum(map(_size, items)) * rank_count // (FILES_MAX // 2)  # a large job needs larger files
+    limit = max(FIRST_FILE_BYTES, bytes_min)
     for is_shard in (True, False):
         file, size = [], 0
         for item in sorted(
@@ -215,7 +233,7 @@ def _files(items: Sequence[WriteItem]) -> Iterator[list[WriteItem]]:
             file.append(item)
             if (size := size + _size(item)) >= limit:
                 yield file
-                file, size, limit = [], 0, min(2 * limit, FILE_BYTES)
+                file, size, limit = [], 0, max(min(2 * limit, FILE_BYTES), bytes_min)
         if file:
             yield file
 
