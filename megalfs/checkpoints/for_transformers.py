@@ -2,6 +2,7 @@
 # ruff: noqa: ARG002 - the trainer sets the signatures
 
 import inspect
+import signal
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -45,11 +46,15 @@ class TrainerSaver(TrainerCallback):  # type: ignore[misc]
 
     def _at_sigterm(self, trainer: Any, write: Callable[[], None]) -> None:
         """With `enable_jit_checkpoint`, each rank writes by its own timer, and tells no callback."""
-        write()
         step = trainer.state.global_step
-        if self._job.meet(step):
-            is_best = trainer.state.best_global_step == step
-            self._job.save_last(_path_of(trainer.args, step), step=step, is_best=is_best)
+        if not self._job.meet(
+            step
+        ):  # both the write and the end of the training would wait for the others in vain
+            raise SystemExit(128 + signal.SIGTERM)
+        write()
+        self._job.save_last(
+            _path_of(trainer.args, step), step=step, is_best=trainer.state.best_global_step == step
+        )
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_more: Any) -> None:
         """Waits for the last save."""

@@ -23,12 +23,12 @@ from megalfs.checkpoints.restoring import Restoring
 from megalfs.checkpoints.saving import about
 from megalfs.checkpoints.uploads import MilestoneUploads
 from megalfs.engine.net.threads import start_daemon
-from megalfs.errors import MegalfsError, UsageError
+from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.stored import committing
 from megalfs.stored.choosing import NoVersionError, Wish
 from megalfs.stored.committing import About, Terms
 from megalfs.stored.core.lineage import Turn
-from megalfs.stored.holders import Holders
+from megalfs.stored.holders import Holders, shown
 from megalfs.training.ending import Background
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ class TrainingJob:
 
     def _copy(self, group: RankGroup, path: Path, turn: Turn, told: Callable[[], About]) -> Callable[[], str]:
         """Copies the files. Returns the function that commits the copies."""
-        agreed = group.agree(told, _of_one_step)
+        agreed = group.agree(lambda: (told(), self.memory.oid), _of_one_state)
         with ExitStack() as stack:
             packed = stack.enter_context(Packed(self.terms, self._root))
             agreed = replace(agreed, path=packed.copy(group, path))
@@ -180,7 +180,10 @@ class TrainingJob:
                 return None
             with restoring:
                 target, best = unpacking.unpack(group, restoring, directory, include, self._root)
-                all_do(group, partial(note_files, terms.name, directory, target, best))
+                all_do(
+                    group,
+                    partial(note_files, terms.name, directory, restoring.chosen.commit.oid, target, best),
+                )
                 restoring.succeed()
             return target
 
@@ -190,13 +193,16 @@ class TrainingJob:
         """Raises PolicyError if a job that is at `step` could not save. `resume` is the line that the error names."""
         terms, turn = self.terms, next_turn(self.terms.name)
 
-        def ask() -> None:
-            told = about(terms, step=step, message="")
+        def ask(told: About) -> None:
             with errands_of(self._root) as errands:
                 holders = Holders(errands.node, terms.name, job=[own_rank(self._root).address])
                 errands.start(committing.check(holders, terms, turn, told, remedy=resume)).result()
 
-        self._call(lambda group: hear_coordinator(group, ask)).result()
+        def check(group: RankGroup) -> None:
+            told = group.agree(lambda: (about(terms, step=step, message=""), self.memory.oid), _of_one_state)
+            hear_coordinator(group, partial(ask, told))
+
+        self._call(check).result()
 
     def close(self) -> None:
         """Waits for the last save and for the uploads, and raises a failure of either."""
@@ -236,7 +242,13 @@ class TrainingJob:
         return InRounds(self._ranks)
 
 
-def _of_one_step(ranks: list[About]) -> list[About]:
-    if len(steps := {each.step for each in ranks}) > 1:
-        raise UsageError(f"the ranks save different steps: {', '.join(sorted(map(str, steps))[:8])}")
-    return ranks
+def _of_one_state(ranks: list[tuple[About, str | None]]) -> list[About]:
+    """Takes what each rank says of its state, and the oid that it has restored."""
+    if len(oids := {oid[:12] or "none" for _, oid in ranks if oid is not None}) > 1:
+        raise PolicyError(
+            f"the ranks have restored different versions: {shown(oids)}",
+            hint="start the job again; ranks choose together once they have a process group",
+        )
+    if len(steps := {str(told.step) for told, _ in ranks}) > 1:
+        raise UsageError(f"the ranks save different steps: {shown(steps)}")
+    return [told for told, _ in ranks]

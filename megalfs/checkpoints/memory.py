@@ -17,11 +17,13 @@ class Memory(Struct):
 
     Attributes:
         stamps: for each directory of a restore, those of the files that lay below it afterwards.
+        oid: of the last restore into a directory; "" if the name had no version.
         restored, best: where the last restore has put the version, and the best one.
     """
 
     turn: Turn = field(default_factory=lambda: Turn(job=secrets.token_hex(4), branch=secrets.token_hex(4)))
     stamps: dict[str, frozenset[FileStamp]] = {}
+    oid: str | None = None
     restored: str = ""
     best: str = ""
 
@@ -57,10 +59,13 @@ def note_absence(name: str) -> None:
     memory.turn = replace(memory.turn, branch=secrets.token_hex(4), restored=None, seen=seen)
 
 
-def note_files(name: str, directory: Path, restored: Path | None = None, best: Path | None = None) -> None:
+def note_files(
+    name: str, directory: Path, oid: str = "", restored: Path | None = None, best: Path | None = None
+) -> None:
     """Notes what a restore has left in its directory."""
     memory = memory_of(name)
     memory.stamps[os.path.realpath(directory)] = frozenset(stamps_below(directory))
+    memory.oid = oid
     memory.restored = os.path.realpath(restored) if restored else ""
     memory.best = os.path.realpath(best) if best else ""
 
