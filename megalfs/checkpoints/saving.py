@@ -115,9 +115,7 @@ class Saving:
         }
 
         async def secure(holders: Holders) -> None:
-            copying = Copying(
-                holders, self._share.save, self._terms.copies, is_pinned=self._intent.about.is_milestone
-            )
+            copying = Copying(holders, self._share.save, self._terms.copies)
             await holders.find()
             await copying.find_takers()
             await copying.secure(files, wait_s=self._terms.wait_s)
