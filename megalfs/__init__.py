@@ -9,6 +9,7 @@
     megalfs.snapshot_download("org/model")    # as `huggingface_hub.snapshot_download`
     megalfs.Publisher("policy")               # a trainer's weights, after each step
     megalfs.follow("policy")                  # their paths on a server
+    megalfs.load(path, into=model)            # verified, into the memory of a GPU
     megalfs.Checkpoints("run7")               # a trainer's checkpoints, without shared storage
     megalfs.dcp.Writer("run7")                # storage for torch's distributed checkpoints
 
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from megalfs.engine.protocol.tally import Snapshot
     from megalfs.engine.publish.publishing import PublishedLink
     from megalfs.engine.pull.request import PulledFile, PullSummary
+    from megalfs.loading.load import load, tensors
     from megalfs.training.following import follow
     from megalfs.training.publisher import Publisher
 
@@ -86,6 +88,7 @@ __all__ = [
     "follow",
     "hf_hub_download",
     "hf_hub_download_async",
+    "load",
     "publish",
     "publish_async",
     "pull",
@@ -93,6 +96,7 @@ __all__ = [
     "safe_open",
     "snapshot_download",
     "snapshot_download_async",
+    "tensors",
     "unpublish",
 ]
 
@@ -114,6 +118,7 @@ _MODULES = {
     "engine.protocol.tally": ("Snapshot",),
     "engine.publish.publishing": ("PublishedLink",),
     "engine.pull.request": ("PulledFile", "PullSummary"),
+    "loading.load": ("load", "tensors"),
     "training.following": ("follow",),
     "training.publisher": ("Publisher",),
 }

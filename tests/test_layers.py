@@ -27,7 +27,7 @@ BASICS = {"errors", "version", "syntax", "config", "buffers", "cpus", "redact", 
 # The top folders above the engine. Each imports only those before it.
 ORDER = [
     *("catalogs", "stored", "hub", "git", "forge", "send", "keep", "fleet", "integrations"),
-    *("api", "devices", "training", "checkpoints", "dcp", "cli"),
+    *("api", "devices", "training", "loading", "checkpoints", "dcp", "cli"),
 ]
 # For each layer, the layers or single modules that it may import. Unlisted modules import nothing from megalfs.
 ALLOWED = {

@@ -13,6 +13,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from megalfs.buffers import read_buffer
+
 log = logging.getLogger(__name__)
 
 _PORTABLE = 1  # cudaHostRegisterPortable: the memory counts as pinned for every GPU
@@ -26,18 +28,23 @@ class Queue:
     """
 
     is_remote = False
+    _device = torch.device("cpu")
 
     def buffer(self, size: int) -> np.ndarray:
         """A small buffer that the device can read and write at full speed."""
-        return np.empty(size, np.uint8)
+        return np.frombuffer(read_buffer(size), np.uint8)
 
     def pin(self, memory: np.ndarray) -> Callable[[], None]:  # noqa: ARG002 - a GPU needs it
         """As `buffer`, for a large one that exists. Returns the function that undoes it."""
         return lambda: None
 
-    def upload(self, target: Any, source: np.ndarray) -> None:
-        """Begins to copy bytes into a row of bytes on the device."""
-        target.numpy()[:] = source  # torch would start threads of its own in each of ours
+    def empty(self, shape: tuple[int, ...], dtype: Any) -> Any:
+        """A new tensor on the device."""
+        return self.run(partial(torch.empty, shape, dtype=dtype, device=self._device))
+
+    def upload(self, target: Any, at: int, source: np.ndarray) -> None:
+        """Begins to copy bytes to an offset in the result of `as_bytes`."""
+        target.numpy()[at : at + len(source)] = source  # torch would start threads of its own in each of ours
 
     def copy(self, target: Any, source: Any) -> None:
         """Begins to copy a tensor into another of its shape, and casts its numbers."""
@@ -60,25 +67,28 @@ class _StreamQueue(Queue):
 
     def __init__(self, device: torch.device) -> None:
         self._stream = torch.accelerator.current_stream(device)
+        self._device = self._stream.device
 
     def buffer(self, size: int) -> np.ndarray:
-        pinned: np.ndarray = self.run(partial(torch.empty, size, dtype=torch.uint8, pin_memory=True)).numpy()
+        pinned: np.ndarray = self.run(
+            partial(torch.empty, size, dtype=torch.uint8, device="cpu", pin_memory=True)
+        ).numpy()
         return pinned
 
     def pin(self, memory: np.ndarray) -> Callable[[], None]:
         # `pin_memory=True` would round the size up to a power of two, and never give the memory back.
-        if self._stream.device.type != "cuda":
+        if self._device.type != "cuda":
             return super().pin(memory)
         runtime, address = torch.cuda.cudart(), memory.ctypes.data
         if code := int(self.run(partial(runtime.cudaHostRegister, address, memory.nbytes, _PORTABLE))):
             log.warning("cannot pin %d bytes (CUDA error %d), so copies are slower", memory.nbytes, code)
             with suppress(RuntimeError):  # CUDA reports the error once more, at the next kernel
-                torch.ones(1, device=self._stream.device)
+                torch.ones(1, device=self._device)
             return super().pin(memory)
         return lambda: runtime.cudaHostUnregister(address)
 
-    def upload(self, target: Any, source: np.ndarray) -> None:
-        self.copy(target, torch.from_numpy(source))
+    def upload(self, target: Any, at: int, source: np.ndarray) -> None:
+        self.copy(target[at : at + len(source)], torch.from_numpy(source))
 
     def copy(self, target: Any, source: Any) -> None:
         with self._stream, torch.inference_mode():
@@ -102,11 +112,6 @@ def queue_of(device: Any) -> Queue:
 def type_named(name: str) -> Any:
     """A type of torch, such as "bfloat16". None if this torch lacks it."""
     return getattr(torch, name, None)
-
-
-def empty(shape: tuple[int, ...], dtype: Any, device: Any) -> Any:
-    """A new tensor."""
-    return torch.empty(shape, dtype=dtype, device=device)
 
 
 def tensor_in(memory: np.ndarray, dtype: Any, shape: tuple[int, ...]) -> Any:

@@ -15,7 +15,7 @@ from megalfs.engine.protocol.health import Disk
 from megalfs.errors import MegalfsError
 from megalfs.keep.core.keep import Location, Version, by_location
 from megalfs.keep.ledger import Ledger
-from megalfs.keep.versions import hash_again, is_whole
+from megalfs.keep.versions import add_manifests, hash_again, is_whole
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,6 +42,8 @@ class Checks:
         self.wake = asyncio.Event()
         # The earlier versions that wait for their first check. They may have been moved, and no fetch would hash them.
         self._unchecked = {each.path for each in ledger.notes.versions if each.left_at and each.is_whole}
+        # The versions of an earlier run, whose manifests may be missing or damaged.
+        self._inherited = {each.path for each in ledger.notes.versions}
         self._checks: dict[str, asyncio.Task[None]] = {}  # by path
         self._stamp: object = None  # of the files and the records, in the last round
         self._sound: dict[str, None] = {}  # the paths that have passed a check since then, oldest first
@@ -108,6 +110,9 @@ class Checks:
             if not is_intact and version.path in self._unchecked:
                 stop = StopSignal()
                 is_intact = await stop.run(hash_again, self._store, version, stop.go_on)
+            if is_intact and version.path in self._inherited:
+                await asyncio.to_thread(add_manifests, self._store, version)
+                self._inherited.discard(version.path)
         except MegalfsError as error:
             self._ledger.troubles.say(
                 f"{version.name} is not checked: {error.line}", topic=("check", version.path)

@@ -29,6 +29,7 @@ from megalfs.engine.protocol.orders import Machine
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError
 from megalfs.keep.checks import Checks
+from megalfs.keep.chunks import ChunkRoute
 from megalfs.keep.core.keep import Plan, Version, by_location, settle, with_newest
 from megalfs.keep.core.ordered import is_ordered_now, last_gc, ordered_names
 from megalfs.keep.fetches import Fetches
@@ -117,6 +118,7 @@ class Keeper:
             node.troubles,
             checks.wake.set,
         )
+        self._chunks = ChunkRoute(node, lambda: ledger.notes.versions, checks.wake.set)
         if node.orders is not None:
             node.orders.listeners.append(self._obey)
 
@@ -130,7 +132,11 @@ class Keeper:
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
         """The routes for this root's commands."""
-        return [*self._routes.table(), LocalRoute("GET", SERVICE_PATH, Users.ALL, self._tell_if_shared)]
+        return [
+            *self._routes.table(),
+            self._chunks.route(),
+            LocalRoute("GET", SERVICE_PATH, Users.ALL, self._tell_if_shared),
+        ]
 
     async def _tell_if_shared(self, request: web.Request) -> web.Response:
         """Another root of the node's user has names of its own. It uses this node only if that is the service."""

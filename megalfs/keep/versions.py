@@ -36,7 +36,7 @@ from megalfs.engine.disk.os_errors import UNSUPPORTED, map_os_errors
 from megalfs.engine.disk.paths import one_spelling, real_path
 from megalfs.engine.disk.quota import FREE_SHARE_MIN
 from megalfs.engine.disk.stamp import ChangedError
-from megalfs.engine.disk.takeover import is_own_file, is_temporary
+from megalfs.engine.disk.takeover import MANIFEST_SUFFIX, is_own_file, is_temporary
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.health import Disk
 from megalfs.engine.publish.ingest import take_up
@@ -61,6 +61,7 @@ from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.keep.core.keep import HUB_NAMES, VERSIONS, Location, Subscription, Version, has_publisher
 from megalfs.keep.core.serving import ServerMemory
 from megalfs.keep.link_uses import read_link
+from megalfs.keep.manifests import write_manifests
 
 if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
@@ -392,7 +393,7 @@ def check_model(store: Store, version: Version, selects: Callable[[str], bool] |
 
 
 def make_read_only(store: Store, version: Version) -> None:
-    """Write-protects a version's files, since other versions and machines share them."""
+    """Write-protects a version's files, since other versions and machines share them. Adds their manifests."""
     with map_os_errors(f"cannot set the modes of {version.path!r}"):
         listed = dict(_files(store, version))
         files = [
@@ -405,6 +406,16 @@ def make_read_only(store: Store, version: Version) -> None:
             # A file with a hard link elsewhere is read-only already, and gets no further readers.
             if found.st_mode & 0o222 and found.st_nlink == names[_inode(found)]:
                 path.chmod(read_only_mode(found.st_mode))
+    add_manifests(store, version)
+
+
+def add_manifests(store: Store, version: Version) -> None:
+    """Lets all readers of a whole version's weights verify them."""
+    with using(version.path):
+        files = ((Path(os.fsdecode(path)), oid) for path, oid in _files(store, version))
+        write_manifests(
+            store, ((path, version.name if version.kind == "blob" else path.name, oid) for path, oid in files)
+        )
 
 
 # Removing a version.
@@ -456,7 +467,7 @@ def remove_version(store: Store, version: Version) -> None:
         else on_disk.glob(path.parent, f".{path.name}.*")
     )
     with map_os_errors(f"cannot remove {str(path)!r}"):
-        for each in [each for each in below if is_own_file(each.name)]:
+        for each in [each for each in below if is_own_file(each.name) or each.name.endswith(MANIFEST_SUFFIX)]:
             each.unlink(missing_ok=True)
         _save_originals(store, version)
         _drop_root_copies(store, version)

@@ -30,6 +30,7 @@ STATE_SUFFIX = ".megalfs-state"
 LINK_SUFFIX = ".megalfs-link"
 STAGED_SUFFIX = ".megalfs-staged"  # see `Stage` in engine/pull/options.py
 NEXT_SUFFIX = ".megalfs-next"  # see engine/pull/update.py
+MANIFEST_SUFFIX = ".megalfs-manifest"  # see keep/manifests.py
 OWN_FILES = ".*.megalfs-*"  # matches all these suffixes
 NAME_BYTES_MAX = 160  # taken from the target's name; ids need the rest of the 255 bytes
 WAITING_NAME_BYTES_MAX = 128  # a partial of the waiting file still has all of that name
@@ -66,7 +67,7 @@ def is_own_file(name: str) -> bool:
 
 def is_temporary(name: str) -> bool:
     """Whether a file is no part of its directory's content: it is our own, or is deleted but still open."""
-    return name.startswith(".") and (is_own_file(name) or is_deleted(name))
+    return name.startswith(".") and (is_own_file(name) or name.endswith(MANIFEST_SUFFIX) or is_deleted(name))
 
 
 @lru_cache(maxsize=1024)

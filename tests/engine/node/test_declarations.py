@@ -43,7 +43,7 @@ OPEN_CALLS = {
     *("whole", "hub", "about", "commits", "dht-announce-for", "remarks"),
     *("send-begin", "send-open", "send-report", "send-stop"),
 }  # fmt: skip
-ROUTES_OF_ALL_USERS = {"/v1/local/keep", "/v1/local/versions", "/v1/local/service"}
+ROUTES_OF_ALL_USERS = {"/v1/local/keep", "/v1/local/versions", "/v1/local/service", "/v1/local/chunks"}
 
 
 async def admitted(asker, node) -> set[str]:
