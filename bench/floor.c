@@ -1,6 +1,6 @@
 /* The least CPU time for an encrypted transfer: pread, AES-128-GCM and send; then recv, AES-128-GCM and pwrite.
  *
- *     floor send|receive FILE ADDRESS SIZE        ADDRESS is the sender's; the key is no secret  */
+ *     floor send|receive FILE ADDRESS SIZE [PORT]        ADDRESS is the sender's; the key is no secret  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <err.h>
@@ -21,9 +21,9 @@ static void check(bool holds, const char *what)
     }
 }
 
-static int connection(const char *host, bool sends)
+static int connection(const char *host, int port, bool sends)
 {
-    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(PORT), .sin_addr = {inet_addr(host)}};
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(port), .sin_addr = {inet_addr(host)}};
     int sock = socket(AF_INET, SOCK_STREAM, 0), yes = 1;
     if (!sends) {
         check(!connect(sock, (void *)&address, sizeof address), "connect");
@@ -38,10 +38,11 @@ static int connection(const char *host, bool sends)
 
 int main(int count, char **words)
 {
-    check(count == 5, "arguments");
+    check(count == 5 || count == 6, "arguments");
     bool sends = !strcmp(words[1], "send");
     long size = atol(words[4]);
-    int fd = open(words[2], sends ? O_RDONLY : O_WRONLY | O_CREAT, 0600), sock = connection(words[3], sends), made;
+    int fd = open(words[2], sends ? O_RDONLY : O_WRONLY | O_CREAT, 0600), made;
+    int sock = connection(words[3], count == 6 ? atoi(words[5]) : PORT, sends);
     check(fd >= 0 && (sends || !fallocate(fd, 0, 0, size)), words[2]);
     unsigned char *block = aligned_alloc(4096, BLOCK + 4096), key[16] = {1};
     EVP_CIPHER_CTX *cipher = EVP_CIPHER_CTX_new();

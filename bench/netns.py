@@ -75,7 +75,7 @@ class Host:
 
 
 class Network:
-    """A bridge with hosts; a context manager. `racks` > 1 puts hosts on bridges joined by one thin link."""
+    """A bridge with hosts; a context manager. `racks` > 1 joins two bridges by a thin link. `mbit` 0 is no limit."""
 
     def __init__(
         self,
@@ -153,7 +153,8 @@ class Network:
         run("ip", "-n", name, "addr", "add", f"{address}/16", "dev", "eth0")
         host = Host(name, address, outside, self._switch)
         run(*host.command(["sysctl", "-q", "-w", f"net.ipv4.tcp_congestion_control={self._congestion}"]))
-        host.shape(self._mbit)
+        if self._mbit:
+            host.shape(self._mbit)
         return host
 
     def _join_racks(self) -> None:
