@@ -27,9 +27,10 @@ def version_of(name: str, *, peer: Texts, tracker: Texts, key: Texts, root: StrP
     sources = node.add_sources(listed(peer), listed(tracker), listed_keys(key))
     request = FollowRequest(name=parse_kept_name(name), who=f"load-{os.getpid()}-{nonce()}", stays=True)
     with closing(Lease(request, root, node, sources)) as lease:
-        while (path := lease.next(ASK_S, is_quiet=True)) is None:
+        while (answer := lease.move(ASK_S, is_quiet=True)) is None:
             if lease.state.state == "failed":
                 raise error_class(lease.state.code)(f"{lease.state.name}: {lease.state.why}")
+        path = Path(answer.path)
         if lease.state.why:
             log.warning("%s: %s; loading the version %s, which is here", name, lease.state.why, path.name)
         lease.stay()

@@ -60,7 +60,11 @@ def test_tensors_arrive_in_a_file_that_does_not_depend_on_their_order(publisher)
     assert publisher.push(tensors).oid == publisher.push(dict(reversed(tensors.items()))).oid
     with following(publisher) as versions:
         path = next(versions)
-    assert sorted(each.name for each in path.iterdir()) == ["config.json", "model.safetensors"]
+    assert sorted(each.name for each in path.iterdir()) == [
+        ".model.safetensors.megalfs-manifest",
+        "config.json",
+        "model.safetensors",
+    ]
     read = load_file(path / "model.safetensors")
     assert {name: (each.dtype.name, each.tolist()) for name, each in read.items()} == {
         name: (each.dtype.name, each.tolist()) for name, each in tensors.items()
