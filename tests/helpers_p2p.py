@@ -21,6 +21,7 @@ from megalfs.engine.net.peer.quic import QuicCarrier
 from megalfs.engine.net.peer.stream import Handler, IsAllowed, PeerLink, Reception
 from megalfs.engine.net.peer.tls import TlsCarrier
 from megalfs.engine.net.sockets import cannot_listen
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
@@ -31,6 +32,18 @@ from megalfs.forge.repos.push_log import read_pushes
 from megalfs.forge.repos.table import Repos
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
+
+
+class OfAnyName(Reception):
+    """Gives the streams of every name to one handler."""
+
+    def __init__(self, is_allowed, handler):
+        super().__init__(is_allowed, lambda *_: None)
+        self._handler = handler
+
+    def _handler_for(self, stream, proof):
+        self.serve(RemoteStream(stream.service, Callers.ANYONE), self._handler)
+        return super()._handler_for(stream, proof)
 
 
 class Listener:
@@ -58,7 +71,7 @@ class TlsPeer(TlsCarrier):
         return await super().dial(address, key)
 
     async def listen(self, address: HostPort, handler: Handler) -> Listener:
-        reception = Reception(self.is_allowed, handler)
+        reception = OfAnyName(self.is_allowed, handler)
         make = partial(Connection, server_context(self.private), made=reception.take)
         try:
             server = await asyncio.get_running_loop().create_server(make, address.host, address.port)
@@ -91,7 +104,7 @@ class QuicPeer(QuicCarrier):
         return await super().dial(address, key)
 
     async def listen(self, address: HostPort, handler: Handler) -> Listener:  # type: ignore[override]
-        reception = Reception(self.is_allowed, handler)
+        reception = OfAnyName(self.is_allowed, handler)
         listener = await super().listen(address, reception)
         return Listener(listener.address, reception, listener.close)
 

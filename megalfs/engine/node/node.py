@@ -150,8 +150,8 @@ class PeerNode:
         self.names, self.rulings, self.orders = self.naming.answers, self.naming.rulings, self.naming.orders
         self.relay = self._make_relay()
         self.ports = Ports(settings, key, store.root.host, peers=self.peers, relay=self.relay)
-        self.peers.streams.handlers[MEET] = partial(
-            answer_meeting, take=self.ports.door.take, port=lambda: self.link_port or self.port
+        self.peers.streams.serve(
+            MEET, partial(answer_meeting, take=self.ports.door.take, port=lambda: self.link_port or self.port)
         )
         self.reached = self._make_reached()
         self.services = [make(self) for make in services]
@@ -234,7 +234,7 @@ class PeerNode:
     def _make_relay(self) -> Relay:
         relay = Relay(self.key, is_open=self.settings.relay)
         relay.knows.append(self.cluster.has)
-        self.peers.streams.handlers[WAIT] = relay.wait
+        self.peers.streams.serve(WAIT, relay.wait)
         return relay
 
     def _serve_answers(self) -> None:

@@ -172,7 +172,7 @@ class Reached:
                 key = (await self._peers.connect(endpoint.host, endpoint.port)).key
             if key not in self._relays.values():  # it may already be our relay at another address
                 link = await TlsCarrier(self._key).dial(endpoint, key)
-                remote = await PeerStream.on(link, WAIT, str(self._port()))
+                remote = await PeerStream.on(link, WAIT.name, str(self._port()))
                 try:
                     await self._wait(endpoint, remote)
                 finally:

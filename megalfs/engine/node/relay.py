@@ -36,6 +36,7 @@ from megalfs.engine.protocol.relaying import (
     Ends,
     ObservedAddress,
 )
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.syntax.hostport import HostPort
@@ -43,7 +44,7 @@ from megalfs.syntax.node_key import NodeKey
 
 log = logging.getLogger(__name__)
 
-WAIT = "wait"  # the service that waiting nodes ask for; the subject is the port that they listen on
+WAIT = RemoteStream("wait", Callers.ANYONE)  # the subject is the port that the waiting node listens on
 WAITING_MAX = 128  # half of the streams that a node has at one time
 HERE_S = 30.0  # keep-alive interval of a waiting node; it also refreshes the NAT mapping
 CALLS_MAX = 64  # concurrent calls per waiting node

@@ -1,6 +1,7 @@
-"""The declaration of a call between nodes: its name, its types, and who may make it.
+"""The declarations of calls and streams between nodes: their names, and who may begin them.
 
 `engine/swarm/calls.py` serves and makes only declared calls, and checks the caller before a handler runs.
+`engine/net/peer/stream.py` does the same for streams.
 
 One call has at most 1 MiB, and one peer 64 unanswered calls. Those of all peers share 64 MiB, without calls of up
 to 4 KiB. A further call is refused as busy.
@@ -42,3 +43,10 @@ class RemoteCall[Question: Struct, Found: Struct](Struct, frozen=True):
     answer: type[Found]
     callers: Callers
     is_held: bool = False
+
+
+class RemoteStream(Struct, frozen=True):
+    """One kind of stream. Its handler reads the frames, and decides what the caller may see."""
+
+    name: str
+    callers: Callers

@@ -179,16 +179,20 @@ class Calls:
                     del self._held_count[session]
         session.send(reply)
 
+    def refusal(self, callers: Callers, key: NodeKey, host: str) -> str | None:
+        """Why this node refuses a call or a stream of that peer; None if it admits it."""
+        return callers.refusal(
+            host_name(),
+            is_member=self._cluster.has(key),
+            is_local=is_loopback(host),
+            has_cluster=not self._cluster.is_alone,
+        )
+
     async def _reply(self, asker: Asker, name: str, body: bytes) -> bytes:
         service = self._services.get(name)
         if service is None:
             raise NotFoundError(f"no service {name!r} here")
-        refusal = service.declared.callers.refusal(
-            host_name(),
-            is_member=self._cluster.has(asker.key),
-            is_local=is_loopback(asker.host),
-            has_cluster=not self._cluster.is_alone,
-        )
+        refusal = self.refusal(service.declared.callers, asker.key, asker.host)
         if refusal is not None:
             raise NotAuthorisedError(refusal)
         try:

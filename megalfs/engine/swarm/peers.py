@@ -133,8 +133,8 @@ class Peers:
             sessions_max=options.sessions_max,
             askers_max=options.askers_max,
         )
-        self.streams = Reception(self.admission.admits)
         self.calls = Calls(self.connect, cluster)
+        self.streams = Reception(self.admission.admits, self.calls.refusal)
         self._paths = Paths(self.calls, cluster, self._tasks, own_hosts=self._own_hosts, dial=self._dial)
         self.dialler = Dialler(self.sessions, self.calls, self._paths.dial)
         self.lanes = Lanes(

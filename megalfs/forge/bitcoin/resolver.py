@@ -15,6 +15,7 @@ from megalfs.engine.net import reach
 from megalfs.engine.net.peer import tls
 from megalfs.engine.net.peer.dial import open_stream
 from megalfs.engine.net.threads import in_daemon_thread
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.store.root import Root
 from megalfs.errors import (
@@ -34,7 +35,7 @@ from megalfs.forge.repos.table import Repos
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
 
-STREAM = "names"  # its subject is SERVICE/NAME, and its one frame a RegisteredName as JSON
+STREAM = RemoteStream("names", Callers.ANYONE)  # for SERVICE/NAME, one RegisteredName as JSON
 ANSWER_S_MAX = 30.0
 RECHECK_S_MAX = 8.0
 _NAMED_URL = re.compile(rf"(?:[a-z0-9]+:(?://|:))*(?:[^/@]*@)?({NAME.pattern})/")
@@ -100,7 +101,9 @@ class NameResolver:
         reach.name([address])
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
-                remote = await open_stream(self._key, self._remote.key, STREAM, subject, addresses=[address])
+                remote = await open_stream(
+                    self._key, self._remote.key, STREAM.name, subject, addresses=[address]
+                )
                 try:
                     return msgspec.json.decode(await remote.stream.receive(), type=RegisteredName)
                 finally:

@@ -20,6 +20,7 @@ from megalfs.engine.net.interfaces import connectivity
 from megalfs.engine.net.sockets import watch_network
 from megalfs.engine.net.tasks import Tasks, repeat, wait_at_most
 from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, RemoteProtocolError, TemporaryError
 from megalfs.forge.board.core.note_exchange import answer, exchange
 from megalfs.forge.repos.core.repoid import RepoId
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SERVICE = "notes"
+SERVICE = RemoteStream("notes", Callers.ANYONE)
 OTHERS_MAX = 3  # peers asked besides the owner
 ASKERS_MAX = 8  # recent clients remembered per repository
 EXCHANGE_S_MAX = 120.0
@@ -218,7 +219,7 @@ class NoteSync:
 
     async def _exchange(self, peer: NodeKey, repo: Repo) -> int:
         port = self._p2p.address.port if self._p2p.address else 0
-        remote = await self._p2p.open(peer, SERVICE, f"{repo.id}#{port}")
+        remote = await self._p2p.open(peer, SERVICE.name, f"{repo.id}#{port}")
         try:
             steps = exchange(await asyncio.to_thread(self._repos.notes, repo))
             step: bytes | int = await asyncio.to_thread(next, steps)

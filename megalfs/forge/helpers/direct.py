@@ -161,7 +161,7 @@ async def _dial_and_splice(
     except NotFoundError:
         if not url.invite:
             raise
-        await (await dial(INVITE, invited_subject(url, private.public))).close()
+        await (await dial(INVITE.name, invited_subject(url, private.public))).close()
         remote = await dial(service, url.repo)
     try:
         os.write(1, b"\n")

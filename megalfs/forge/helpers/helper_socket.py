@@ -185,7 +185,7 @@ class LocalApi:
             own = self._p2p.key
             await (
                 await self._p2p.open(
-                    url.peer, INVITE, invited_subject(url, own), addresses=url.addresses, via=url.via
+                    url.peer, INVITE.name, invited_subject(url, own), addresses=url.addresses, via=url.via
                 )
             ).close()
         bundles = await self._bundles(url, writer) if is_new else []

@@ -16,6 +16,7 @@ from megalfs.config import api_proxies
 from megalfs.engine.net.tasks import to_the_end
 from megalfs.engine.node.http.callers import Users
 from megalfs.engine.node.http.local_routes import LocalRoute
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.errors import MegalfsError
 from megalfs.forge.board.bridges.bridge_sync import BridgeSync
 from megalfs.forge.board.bridges.relays import RelaySync
@@ -33,7 +34,7 @@ from megalfs.forge.repos.cluster_repos import ClusterRepos
 from megalfs.forge.repos.core.repoid import RepoId
 from megalfs.forge.repos.gossip import STALE_INTERVALS
 from megalfs.forge.repos.invitations import Invitations
-from megalfs.forge.repos.objects import SharedObjects
+from megalfs.forge.repos.objects import OBJECT, SharedObjects
 from megalfs.forge.repos.p2p import P2p, P2pOptions
 from megalfs.forge.repos.server import GitServing
 from megalfs.forge.repos.smart_http import SmartHttp
@@ -127,10 +128,10 @@ class RepoLayer:
             finder=self.finder, gittorrent=self.gittorrent, keeps_copies=home is None, start_links=self._start_links,
         )  # fmt: skip
         for service in SERVICES:
-            self.p2p.register(service, self.serving.handle)
+            self.p2p.register(RemoteStream(service, Callers.ANYONE), self.serving.handle)
         self._add_large_files(node)
         Invitations(self.repos, self.p2p, self.sync.pushed)
-        self.p2p.register("object", self.objects.handle)
+        self.p2p.register(OBJECT, self.objects.handle)
 
     def _add_large_files(self, node: PeerNode) -> None:
         shared = SharedRepos(self.repos)

@@ -10,7 +10,8 @@ import logging
 from typing import TYPE_CHECKING
 
 from megalfs.engine.net.tasks import Tasks, wait_at_most
-from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
+from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, RemoteProtocolError
 from megalfs.forge.repos.core.repoid import RepoId
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SERVICE = "cluster-repos"
+SERVICE = RemoteStream("cluster-repos", Callers.MEMBERS)
 ALIVE = b"#"
 ALIVE_S = 20.0
 REFUSED_S = 600.0  # a neighbour outside the cluster is asked again after this time
@@ -63,14 +64,14 @@ class ClusterRepos:
 
     async def _watch(self, peer: NodeKey) -> None:
         try:
-            remote = await self._p2p.open(peer, SERVICE)
+            remote = await self._p2p.open(peer, SERVICE.name)
             try:
                 while frame := await _next(remote.stream):
                     if frame != ALIVE:
                         await self._heard(peer, *_parse(frame))
             finally:
                 await remote.close()
-        except NotFoundError:
+        except NotFoundError, NotAuthorisedError:  # it has no repositories, or is no member
             await asyncio.sleep(REFUSED_S)
         except (MegalfsError, TimeoutError) as error:  # its next announcement starts another try
             log.debug("no repositories of the cluster from %s: %s", peer, error)
@@ -86,9 +87,6 @@ class ClusterRepos:
             self.changed()
 
     async def _answer(self, stream: Stream) -> None:
-        if not self._cluster.has(stream.peer):
-            await stream.refuse(NotFoundError(f"no service {SERVICE!r}"))
-            return
         await stream.accept()
         told: dict[RepoId, int] = {}
         self._wakes.add(wake := asyncio.Event())

@@ -20,6 +20,7 @@ from megalfs.config import Settings
 from megalfs.engine.net.peer.stream import Stream
 from megalfs.engine.net.tasks import Tasks, repeat
 from megalfs.engine.protocol.endpoints import crowd_of, network_of
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError
 from megalfs.forge.repos.core.announcements import (
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SERVICE = "gossip"
+SERVICE = RemoteStream("gossip", Callers.ANYONE)
 NEIGHBOURS_WANTED = 4
 NEIGHBOURS_MAX = 64
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 60.0

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from megalfs.engine.net.peer.sealed import derive
 from megalfs.engine.net.peer.stream import Stream
 from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.engine.store.access import NO_INVITATION
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError, NotFoundError
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from megalfs.forge.repos.p2p import P2p
     from megalfs.forge.repos.table import Repo, Repos
 
-SERVICE = "invite"
+SERVICE = RemoteStream("invite", Callers.ANYONE)
 
 
 def invited_subject(url: RepoUrl, own: NodeKey) -> str:

@@ -15,6 +15,7 @@ from megalfs.engine.net import reach
 from megalfs.engine.net.peer.dial import open_stream
 from megalfs.engine.net.peer.stream import FRAME_BYTES_MAX, Stream
 from megalfs.engine.net.threads import Turns, for_asker
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.engine.store.root import Root
 from megalfs.errors import (
     IntegrityError,
@@ -32,6 +33,7 @@ from megalfs.forge.repos.table import Repo, Repos
 from megalfs.git.gitcmd import run_git
 from megalfs.syntax.node_key import NodeKey
 
+OBJECT = RemoteStream("object", Callers.ANYONE)
 OBJECT_BYTES_MAX = 1 << 30
 LISTS_MAX = 16  # repositories whose objects are listed in memory
 _OBJECT = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
@@ -194,7 +196,13 @@ async def fetch_object(root: Root, repos: Repos, text: str, cluster_secret: str)
     reach.name(url.addresses)
     addresses = [*url.addresses, *(node.addresses if node else ())]
     remote = await open_stream(
-        private, url.peer, "object", url.repo, addresses=addresses, via=url.via, cluster_secret=cluster_secret
+        private,
+        url.peer,
+        OBJECT.name,
+        url.repo,
+        addresses=addresses,
+        via=url.via,
+        cluster_secret=cluster_secret,
     )
     try:
         content = b""

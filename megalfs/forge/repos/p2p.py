@@ -25,6 +25,7 @@ from megalfs.engine.net.resolved_hosts import ResolvedHosts
 from megalfs.engine.net.sockets import reachable_host
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.net.threads import asker
+from megalfs.engine.protocol.remote_calls import RemoteStream
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, NotFoundError, StoreError
 from megalfs.forge.repos import gossip as gossip_driver
 from megalfs.forge.repos.core.announcements import Announcement, NodeBody
@@ -81,7 +82,7 @@ class P2p:
             node.key,
             node.settings,
             bootstrap=[each.key for each in options.bootstrap],
-            dial=lambda key: self.open(key, gossip_driver.SERVICE, prefer="quic"),
+            dial=lambda key: self.open(key, gossip_driver.SERVICE.name, prefer="quic"),
             describe_self=self._describe_self,
             rng=node.swarms.make_rng(),
         )
@@ -91,9 +92,9 @@ class P2p:
         """This node's key."""
         return self._node.key.public
 
-    def register(self, service: str, handler: Handler) -> None:
+    def register(self, service: RemoteStream, handler: Handler) -> None:
         """Registers the stream handler of a service."""
-        self._node.peers.streams.handlers[service] = partial(_serve, handler)
+        self._node.peers.streams.serve(service, partial(_serve, handler))
 
     # --- lifecycle -----------------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from megalfs.engine.disk.syncs import sync_files
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.stream import FRAME_BYTES_MAX, Stream
 from megalfs.engine.net.threads import for_asker
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
@@ -117,7 +118,10 @@ def _suffix(repo: RepoId) -> str:
     return f"-{repo.digest.hex()}.partial"
 
 
-OFFER_BUNDLES = "lend"  # like `bundle`, but the dialling node lists its bundles and the peer requests them
+STATES = RemoteStream("state", Callers.ANYONE)
+BUNDLES = RemoteStream("bundle", Callers.ANYONE)
+# Like `BUNDLES`, but the dialling node lists its bundles and the peer requests them.
+OFFER_BUNDLES = RemoteStream("lend", Callers.ANYONE)
 STATES_MAX = 65  # per answer; a node keeps no more
 ANSWER_S_MAX = 30.0
 _END = b"\n"
@@ -131,8 +135,8 @@ class BundleTransfer:
         self._repos = repos
         self._p2p = p2p
         self._turns: WeakValueDictionary[Path, asyncio.Lock] = WeakValueDictionary()  # one writer per file
-        p2p.register("state", self._answer_states)
-        p2p.register("bundle", self._answer_bundle)
+        p2p.register(STATES, self._answer_states)
+        p2p.register(BUNDLES, self._answer_bundle)
 
     # --- asking ----------------------------------------------------------------------------------------------
 
@@ -147,7 +151,7 @@ class BundleTransfer:
             RemoteProtocolError: the answer is malformed.
             MegalfsError: the peer cannot be reached, or has no state.
         """
-        remote = await self._p2p.open(peer, "state", f"{repo}#{after}")
+        remote = await self._p2p.open(peer, STATES.name, f"{repo}#{after}")
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 return await read_states(remote.stream, repo if isinstance(repo, RepoId) else None)
@@ -163,7 +167,7 @@ class BundleTransfer:
         """Dials a peer and runs `take_bundle` until the bundle is complete."""
         is_whole = False
         while not is_whole:
-            remote = await self._p2p.open(peer, "bundle", str(repo))
+            remote = await self._p2p.open(peer, BUNDLES.name, str(repo))
             try:
                 is_whole = await self.take_bundle(remote.stream, repo, bundle, path)
                 await remote.stream.finish()
@@ -213,7 +217,7 @@ class BundleTransfer:
         Raises:
             MegalfsError: the peer cannot be reached, or refuses the offer.
         """
-        remote = await self._p2p.open(peer, OFFER_BUNDLES, str(repo))
+        remote = await self._p2p.open(peer, OFFER_BUNDLES.name, str(repo))
         try:
             await remote.stream.send(b"".join(oid.raw for oid in held)[:FRAME_BYTES_MAX])
             while frame := await remote.stream.receive():

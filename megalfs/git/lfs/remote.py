@@ -23,6 +23,7 @@ from megalfs.engine.net.peer.dial import PeerStream, open_stream
 from megalfs.engine.net.peer.stream import FRAME_BYTES_MAX
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.protocol.refusals import shown
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.engine.store.reasons import PUBLIC, Reason, Reasons
 from megalfs.errors import MegalfsError, RemoteProtocolError, TemporaryError, UsageError
 from megalfs.forge.for_lfs import BUSY_S, SCHEMES, RepoId, RepoUrl, SharedRepos, of_repo, read_states
@@ -42,7 +43,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-GET, PUT = "lfs-get", "lfs-put"
+GET = RemoteStream("lfs-get", Callers.ANYONE)
+PUT = RemoteStream("lfs-put", Callers.ANYONE)
 STATE = "state"
 ADDRESSES_MAX = 16
 IDLE_S_MAX = 20.0
@@ -281,7 +283,7 @@ class Remotes:
             if repo is not None:
                 await asyncio.to_thread(self._shared.came, repo, oid)
             return True
-        remote = await self._links.open(url.peer, PUT, url.repo, addresses=url.addresses, via=url.via)
+        remote = await self._links.open(url.peer, PUT.name, url.repo, addresses=url.addresses, via=url.via)
         try:
             own = [str(each) for each in self._links.http_addresses()]
             await remote.stream.send(encode({"oid": str(oid), "size": size, "http": own[:ADDRESSES_MAX]}))
@@ -349,7 +351,7 @@ class Remotes:
             raise TemporaryError("it could not be reached a moment ago")
         try:
             connection.remote = await self._links.open(
-                url.peer, GET, url.repo, addresses=url.addresses, via=url.via
+                url.peer, GET.name, url.repo, addresses=url.addresses, via=url.via
             )
         except MegalfsError:
             connection.not_before = now + RETRY_S
@@ -399,7 +401,7 @@ async def ask_holders(
         open_one = partial(
             _open_directly, private, cluster_secret, repos, url.peer, addresses=url.addresses, via=url.via
         )
-        remote, repo = await open_one(GET, url.repo), None
+        remote, repo = await open_one(GET.name, url.repo), None
         try:
             for oid in oids:
                 reported, is_private, root = await _holders(remote, oid)

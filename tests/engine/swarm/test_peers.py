@@ -26,6 +26,7 @@ from megalfs.engine.net.sockets import TCP_NOTSENT_LOWAT, SocketOptions, tune
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.protocol.messages import Join, PeerAddress, Widen
 from megalfs.engine.protocol.relaying import at_relay
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.publish.ingest import publish
 from megalfs.engine.store.blobs import Store
@@ -322,7 +323,7 @@ def test_idle_streams_from_one_network_do_not_block_others(
             await asked.accept()
             await asked.receive()
 
-        there.peers.streams.handlers["x"] = answer
+        there.peers.streams.serve(RemoteStream("x", Callers.ANYONE), answer)
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
         place = HostPort("127.0.0.1", there.port)
         for key in crowd:

@@ -23,12 +23,13 @@ from megalfs.engine.net.peer.stream import PeerLink, Stream
 from megalfs.engine.net.sockets import reachable_host
 from megalfs.engine.net.tasks import abandon
 from megalfs.engine.protocol.relaying import CALL_MAGIC, RING_MAGIC, Ends, is_fit_to_meet
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import BusyError, MegalfsError, PolicyError, TemporaryError, UsageError
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
 
-MEET = "meet"  # the service that coordinates hole punching
+MEET = RemoteStream("meet", Callers.ANYONE)  # the service that coordinates hole punching
 # The caller's SYN finds the other gateway open, so it needs one round trip. TCP would repeat it only after a second.
 PUNCH_ROUND_TRIPS = 2
 PUNCH_S_MIN = 0.25  # the other end may be busy
@@ -126,7 +127,7 @@ class AtRelay:
         link = PeerLink(await self._call(), self._call)
         try:
             asked_at = clock()
-            stream = await link.open(MEET)
+            stream = await link.open(MEET.name)
             async with asyncio.timeout(HANDSHAKE_S_MAX):
                 endpoint = _check_punch_address(
                     (await stream.receive()).decode(), stream.connection, is_near=True

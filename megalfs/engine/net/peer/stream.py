@@ -3,7 +3,7 @@
     carrier = TlsCarrier(...) or QuicCarrier(...)
     link = await carrier.dial(address, key)            fails unless the peer has `key`
     stream = await link.open("git-upload-pack", repo)
-    reception.handlers["git-upload-pack"] = handler    handler(stream): accept, or refuse with a reason
+    reception.serve(RemoteStream(...), handler)        handler(stream): accept, or refuse with a reason
 
 Each stream has its own connection. The first frame, `Open`, names the service. Frames then flow both ways: a big-endian
 u32 length, then the payload. Three lengths are special:
@@ -34,6 +34,7 @@ from megalfs.engine.net.peer.connection import HANDSHAKE_S_MAX, Connection
 from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.protocol.endpoints import is_loopback, is_public, slot_for
 from megalfs.engine.protocol.refusals import error_of, refusal_of
+from megalfs.engine.protocol.remote_calls import Callers, RemoteStream
 from megalfs.errors import (
     LocalProtocolError,
     MegalfsError,
@@ -369,18 +370,22 @@ def unreachable(
 class Reception:
     """Accepts connections: waits for the handshake and the first frame, then passes the stream to a handler."""
 
-    def __init__(self, is_allowed: IsAllowed, handler: Handler | None = None) -> None:
+    def __init__(self, is_allowed: IsAllowed, refusal: Callable[[Callers, NodeKey, str], str | None]) -> None:
         """
         Args:
             is_allowed: decides whether to serve a peer, given its key and its cluster proof.
-            handler: serves the services that are not in `handlers`. By default they are refused.
+            refusal: why a peer, with its key and its host, is not among some callers.
         """
-        self.handlers: dict[str, Handler] = {}
+        self._served: dict[str, tuple[RemoteStream, Handler]] = {}
         self._is_allowed = is_allowed
-        self._handler = handler or _refuse
+        self._refusal = refusal
         self._tasks = Tasks()
         self._serving: dict[Connection, str] = {}  # the remote host of each connection, oldest first
         self._is_closed = False
+
+    def serve(self, declared: RemoteStream, handler: Handler) -> None:
+        """Registers the handler of a stream."""
+        self._served[declared.name] = declared, handler
 
     def take(self, connection: Connection) -> None:
         """Serves an accepted connection, before or after its handshake."""
@@ -431,21 +436,27 @@ class Reception:
         if not (opened.subject.isprintable() or not opened.subject):
             raise RemoteProtocolError("a subject with control characters")
         stream.service, stream.subject = opened.service, opened.subject
-        if self._is_allowed(stream.peer, opened.cluster):
-            await self.handlers.get(stream.service, self._handler)(stream)
+        try:
+            handler = self._handler_for(stream, opened.cluster)
+        except MegalfsError as error:
+            await stream.refuse(error)
         else:
-            await stream.refuse(
-                NotAuthorisedError(f"this node answers only keys it lists, and not {stream.peer}")
-            )
+            await handler(stream)
+
+    def _handler_for(self, stream: Stream, proof: bytes) -> Handler:
+        if not self._is_allowed(stream.peer, proof):
+            raise NotAuthorisedError(f"this node answers only keys it lists, and not {stream.peer}")
+        if stream.service not in self._served:
+            raise NotFoundError(f"no service {stream.service!r} here")
+        declared, handler = self._served[stream.service]
+        if (refusal := self._refusal(declared.callers, stream.peer, stream.host)) is not None:
+            raise NotAuthorisedError(refusal)
+        return handler
 
     async def close(self) -> None:
         """Ends all streams, and accepts no more."""
         self._is_closed = True
         await self._tasks.close()
-
-
-async def _refuse(stream: Stream) -> None:
-    await stream.refuse(NotFoundError(f"no service {stream.service!r} here"))
 
 
 def _raise_refusal(answer: bytes) -> NoReturn:
