@@ -2,12 +2,14 @@
 
 Where the GPU shares the machine's memory, a full page cache can make its allocations fail. Linux drops only pages that
 are on the disk and that no program has mapped. So this loses nothing, and never slows a loaded model down.
+Nor does it drop pages that wait in a socket, so HTTP uses no `sendfile` with the setting.
 """
 
 import os
 import threading
 from collections import Counter
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from megalfs.engine.disk.mounts import mount_of
@@ -32,6 +34,17 @@ class PageCache:
         if self.drops and size > KEPT_BYTES_MAX:
             with suppress(RuntimeError):  # no thread is left
                 threading.Thread(target=_drop, args=(path,), daemon=mount_of(path) is not None).start()
+
+    @contextmanager
+    def reading(self, fd: int) -> Iterator[None]:
+        """Drops a file's pages after the block. A slow reader of a download has brought them back after its end."""
+        own = os.dup(fd)
+        try:
+            yield
+        finally:
+            with suppress(OSError):  # a sandbox without /proc
+                self.drop(Path(f"/proc/self/fd/{own}").readlink(), os.fstat(own).st_size)
+            os.close(own)
 
     def opened(self, path: Path) -> None:
         """Notes that a file is being served."""

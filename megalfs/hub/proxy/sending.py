@@ -14,12 +14,13 @@ Limits:
 import asyncio
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from megalfs.engine.disk.page_cache import page_cache
 from megalfs.engine.net.threads import for_asker, in_daemon_thread
 from megalfs.engine.net.web.webseed import OriginLimitError
 from megalfs.engine.node.http.sending import send_range
@@ -110,7 +111,8 @@ class Sender:
         blocks: AsyncGenerator[bytes | FileBlock],
         response: web.StreamResponse,
     ) -> web.StreamResponse:
-        async with aclosing(blocks):
+        async with aclosing(blocks), AsyncExitStack() as stack:
+            is_from_file = False
             async with signs_of_life(request):
                 block: bytes | FileBlock | None = await self._first_block(wanted, blocks)
             await response.prepare(request)
@@ -118,6 +120,9 @@ class Sender:
                 while block is not None:
                     if not (wanted.is_listed and wanted.is_hub_away):
                         self._repeater.note_sent(wanted.repo)
+                    if page_cache.drops and isinstance(block, FileBlock) and not is_from_file:
+                        stack.enter_context(page_cache.reading(block.fd))
+                        is_from_file = True
                     await _write(request, response, block)
                     block = await anext(blocks, None)
             except ConnectionError:  # the client has left
@@ -146,6 +151,7 @@ async def _write(request: web.Request, response: web.StreamResponse, block: byte
     transport = request.transport
     if (
         isinstance(block, bytes)
+        or page_cache.drops
         or transport is None
         or transport.is_closing()
         or transport.get_extra_info("sslcontext")

@@ -2,7 +2,9 @@
 
 import shutil
 import subprocess
+from contextlib import closing
 from hashlib import sha256
+from http.client import HTTPConnection
 from random import Random
 
 import pytest
@@ -44,29 +46,26 @@ def test_a_served_file_leaves_the_cache(new_node, original):
     seeder = new_node("seeder")
     seeder.environ["MEGALFS_DROP_PAGES"] = "true"
     peer = seeder.seed(original).address
-    assert ask(peer, f"/v1/file/{OID}").body == original.read_bytes()
-
-    def is_dropped():
-        """Pages that were still in a socket's queue go after the next request."""
-        pages = cached_pages(original)
-        if pages:
-            ask(peer, f"/v1/file/{OID}", {"Range": "bytes=0-9"})
-        return not pages
-
-    wait_until(is_dropped, "the pages are dropped after HTTP")
+    assert ask(peer, f"/v1/file/{OID}").body == CONTENT
+    wait_until(lambda: not cached_pages(original), "the pages are dropped after HTTP")
     new_node("puller").ok("pull", OID, "--peer", peer, "-o", "copy")
     wait_until(lambda: not cached_pages(original), "the pages are dropped after a swarm", timeout_s=50)
 
 
 @pytest.mark.usefixtures("original")
 def test_a_download_for_a_client_of_the_hub_leaves_the_cache(megalfs):
+    """The client reads only after the download has ended, as on a busy machine."""
     with StandInHub().running() as hub:
         hub.add("acme/model", {"model.safetensors": CONTENT})
         megalfs.environ |= {"MEGALFS_DROP_PAGES": "true", "MEGALFS_HUB_UPSTREAM": hub.url}
         node = megalfs.serve("node", "start")
-        assert ask(node.address, "/acme/model/resolve/main/model.safetensors").body == CONTENT
 
         def is_dropped():
             return [cached_pages(each) for each in megalfs.directory.rglob(f"blobs/{OID}")] == [0]
 
+        with closing(HTTPConnection(node.address)) as client:
+            client.request("GET", "/acme/model/resolve/main/model.safetensors")
+            answer = client.getresponse()
+            wait_until(lambda: any(megalfs.directory.rglob(f"blobs/{OID}")), "the download has ended")
+            assert answer.read() == CONTENT
         wait_until(is_dropped, "the pages are dropped")

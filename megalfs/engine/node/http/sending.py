@@ -15,6 +15,7 @@ from msgspec import Struct
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk import libc
 from megalfs.engine.disk.mounts import POLL_S
+from megalfs.engine.disk.page_cache import page_cache
 from megalfs.engine.disk.stamp import ChangedError
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.lanes import DISK_ERRORS
@@ -142,7 +143,7 @@ async def _send_file(
     loop = asyncio.get_running_loop()
     # Under TLS, asyncio's fallback for sendfile reads 16 KiB at a time and reaches only 0.1 GB/s.
     # On a mount that hangs, sendfile would stop the event loop.
-    is_copied = transport.get_extra_info("sslcontext") is not None or source.may_hang
+    is_copied = transport.get_extra_info("sslcontext") is not None or source.may_hang or page_cache.drops
     offset, unpublish_count, checked_at = start, node.unpublish_count, loop.time()
     with source.reading() as fd, nullcontext() if is_copied else os.fdopen(fd, "rb", closefd=False) as file:
         while offset < stop:
