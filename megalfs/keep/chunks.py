@@ -80,8 +80,9 @@ class ChunkRoute:
             place is None or (now := stamp_of(path)) is None or not place.stamp.is_untouched(now)
         ):
             raise UsageError("it was changed after megalfs had seen it", hint="publish it, or pull it again")
-        if place is not None and not place.is_refuted:
-            store.checks.verify(oid)
+        # The caller's word is not enough: its manifest may be what is damaged.
+        if place is not None and not place.is_refuted and not store.checks.verify(oid).get(path, True):
+            store.checks.refute(oid, path)
         return manifest
 
     def _manifests(self, oid: Oid, path: Path, *, is_kept: bool) -> Iterable[Manifest]:
