@@ -166,7 +166,7 @@ def _removing_script(scope: Scope) -> str:
 def is_current() -> bool:
     """Whether git starts the agent of this very installation."""
     script = installed().get(f"{_PARTS[0]}.args", "")
-    return _agent() in script or shlex.quote(_agent())[1:-1] in script  # older versions quoted the script
+    return _agent() in script
 
 
 def is_complete() -> bool:

@@ -1,8 +1,6 @@
 """A node keeps track of objects and locks, however they arrive and whatever interrupts it."""
 
 import asyncio
-import json
-import os
 import subprocess
 from contextlib import closing
 from hashlib import sha256
@@ -147,20 +145,3 @@ def test_each_host_of_a_shared_root_lists_its_own_unsynced_objects(tmp_path: Pat
         assert restarted.withdraw() == [other]
         restarted.recheck([other])
         assert Unsynced(one, tmp_path).withdraw() == [OID]
-
-
-def test_every_host_reads_the_common_list_of_an_older_release_once(tmp_path: Path) -> None:
-    (path := tmp_path / "object").write_bytes(DATA)
-    (common := tmp_path / "unsynced.json").write_text(json.dumps({str(OID): str(path)}))
-    os.utime(common, (1, 1))
-    for letter in "ab":
-        with host_of(tmp_path, letter) as store:
-            publish(store, path)
-            unsynced = Unsynced(store, tmp_path)
-            assert (unsynced.withdraw(), store.at(path)) == ([OID], None)
-            unsynced.add(other := Oid(bytes(32)), tmp_path / "other")
-            unsynced = Unsynced(store, tmp_path)  # the node was killed before it had hashed the object
-            assert unsynced.withdraw() == [OID, other]
-            unsynced.recheck([OID, other])
-            assert store.at(path) is not None
-            assert Unsynced(store, tmp_path).withdraw() == []

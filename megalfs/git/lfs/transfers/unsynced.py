@@ -4,7 +4,7 @@ Syncing a gigabyte takes as long as its transfer, and git-lfs can hash and copy 
 is handed over first and synced later. A list, written first, names the objects that a power cut could damage. A node
 that finds the list at its start hashes those files again before it serves them.
 
-Each host of a shared root has its own list. Older releases write one for all hosts, which is only read here.
+Each host of a shared root has its own list.
 """
 
 import json
@@ -34,9 +34,10 @@ class Unsynced:
 
     def __init__(self, store: Store, directory: Path) -> None:
         self._store = store
-        self._common = directory / LIST_FILE
         self._path = (
-            directory / f"unsynced-{store.root.machine}.json" if store.root.is_shared else self._common
+            directory / f"unsynced-{store.root.machine}.json"
+            if store.root.is_shared
+            else directory / LIST_FILE
         )
         self._withdrawn: dict[str, str] = {}  # they stay on the list until `recheck` has hashed them
         self._lock = threading.Lock()
@@ -68,14 +69,10 @@ class Unsynced:
 
     def withdraw(self) -> list[Oid]:
         """Stops offering the objects that an earlier node left on the list, and returns them for `recheck`."""
-        lists = [self._path]
-        if _written_at(self._common) >= _written_at(self._path):  # else this host has read it before
-            lists.append(self._common)
-        for listed in dict.fromkeys(lists):
-            with optional_file(listed), suppress(ValueError, UsageError):
-                for name, path in json.loads(listed.read_bytes()).items():
-                    self._store.records.withdraw(Oid.parse(name), Path(path))
-                    self._withdrawn[name] = path
+        with optional_file(self._path), suppress(ValueError, UsageError):
+            for name, path in json.loads(self._path.read_bytes()).items():
+                self._store.records.withdraw(Oid.parse(name), Path(path))
+                self._withdrawn[name] = path
         return list(map(Oid.parse, self._withdrawn))
 
     def recheck(self, oids: list[Oid]) -> None:
@@ -90,9 +87,3 @@ class Unsynced:
 
     def _write(self) -> None:
         write_atomic(self._path, json.dumps(self._withdrawn | self._paths).encode(), durable=True)
-
-
-def _written_at(path: Path) -> int:
-    with suppress(OSError):
-        return path.stat().st_mtime_ns
-    return 0
