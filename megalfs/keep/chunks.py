@@ -1,8 +1,8 @@
 """Gives `megalfs.load` the chunks that it has found damaged, from another copy. The file is then repaired as usual."""
 
 import asyncio
-from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,29 +14,39 @@ from megalfs.engine.disk.paths import one_spelling, real_path
 from megalfs.engine.disk.stamp import stamp_of
 from megalfs.engine.formats.digests import DIGEST_BYTES
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.node.http.callers import Users
 from megalfs.engine.node.http.local_routes import LocalRoute, json_route
-from megalfs.engine.pull.blob.ranges import Ranges, trusted_holders
 from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.keep.core.keep import Version
 from megalfs.keep.manifests import CHUNKS_PATH, WantedChunks, manifest_beside
 from megalfs.keep.versions import indexed_path
 
 if TYPE_CHECKING:
-    from megalfs.engine.node.node import PeerNode
+    from megalfs.engine.store.blobs import Store
 
 ANSWER_BYTES_MAX = 40 << 20  # as base64, it fits what a client reads
-HOLDER_S_MAX = 10.0  # for a machine that is still hashing its copy
 
 
 class ChunkRoute:
     """Every user may ask. Only a reader of the file or of its manifest knows the ids of its chunks."""
 
     def __init__(
-        self, node: PeerNode, versions: Callable[[], Iterable[Version]], on_damage: Callable[[], None]
+        self,
+        store: Store,
+        versions: Callable[[], Iterable[Version]],
+        from_others: Callable[[Oid, int, int, int], Awaitable[bytes]],
+        on_damage: Callable[[], None],
     ) -> None:
-        self._node, self._versions, self._on_damage = node, versions, on_damage
+        """
+        Args:
+            from_others: reads from other machines, given a blob, its size, and the offset and length of a range.
+        """
+        self._store, self._versions, self._from_others, self._on_damage = (
+            store,
+            versions,
+            from_others,
+            on_damage,
+        )
         self._checking = asyncio.Lock()  # the threads of one load ask at the same time
 
     def route(self) -> LocalRoute:
@@ -44,7 +54,7 @@ class ChunkRoute:
         return json_route(CHUNKS_PATH, Users.ALL, WantedChunks, self._answer)
 
     async def _answer(self, _request: web.Request, wanted: WantedChunks) -> web.Response:
-        node, oid, path = self._node, Oid.parse(wanted.oid), Path(wanted.path)
+        oid, path = Oid.parse(wanted.oid), Path(wanted.path)
         async with self._checking:
             manifest = await asyncio.to_thread(self._checked, wanted, oid, path, list(self._versions()))
         self._on_damage()
@@ -53,20 +63,12 @@ class ChunkRoute:
             raise UsageError(f"{size} bytes in a row are damaged", hint="load again after the node's repair")
         content = await asyncio.to_thread(self._from_disk, oid, offset, size)
         if content is None:
-            is_secret = not await asyncio.to_thread(node.store.access.is_public, oid)
-            sources = node.settings.sources
-            holders = await trusted_holders(
-                node, oid, manifest.size, sources, (), is_secret=is_secret, wait_s=HOLDER_S_MAX
-            )
-            if holders is None:
-                raise NotFoundError("no other machine that has the file answers")
-            with closing(Ranges(node, oid, manifest.size, {}, holders=holders)) as ranges:
-                content = await in_daemon_thread(lambda: ranges.read(offset, size))
+            content = await self._from_others(oid, manifest.size, offset, size)
         return web.Response(body=msgspec.json.encode({"content": content}), content_type="application/json")
 
     def _checked(self, wanted: WantedChunks, oid: Oid, path: Path, versions: Iterable[Version]) -> Manifest:
         """Returns the manifest whose chunks the caller has named. Records the damage, if the file has any."""
-        store, path = self._node.store, one_spelling(real_path(path))
+        store, path = self._store, one_spelling(real_path(path))
         is_kept = any(path.is_relative_to(indexed_path(each)) for each in versions)
         manifest = next(
             (each for each in self._manifests(oid, path, is_kept=is_kept) if _names_chunks(wanted, each)),
@@ -88,15 +90,13 @@ class ChunkRoute:
     def _manifests(self, oid: Oid, path: Path, *, is_kept: bool) -> Iterable[Manifest]:
         if is_kept and (beside := manifest_beside(path)) is not None and beside.oid == oid:
             yield beside
-        for each in self._node.store.manifests.of(oid):
-            yield self._node.store.manifests.load(each, oid)
+        for each in self._store.manifests.of(oid):
+            yield self._store.manifests.load(each, oid)
 
     def _from_disk(self, oid: Oid, offset: int, size: int) -> bytes | None:
         """From a file here that has passed the check; None if there is none."""
-        with suppress(MegalfsError):
-            held = self._node.store.open(oid)
-            with closing(Ranges(self._node, oid, held.size, {}, held=held)) as ranges:
-                return ranges.read(offset, size)
+        with suppress(MegalfsError), self._store.open(oid) as held:
+            return held.read(size, offset)
         return None
 
 

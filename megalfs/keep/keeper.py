@@ -12,6 +12,7 @@ import asyncio
 import os
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -26,6 +27,7 @@ from megalfs.engine.node.http.local_routes import LocalRoute
 from megalfs.engine.node.local_node import SERVICE_PATH
 from megalfs.engine.protocol.health import Keeping
 from megalfs.engine.protocol.orders import Machine
+from megalfs.engine.pull.blob.ranges import range_of_peers
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError
 from megalfs.keep.checks import Checks
@@ -118,7 +120,9 @@ class Keeper:
             node.troubles,
             checks.wake.set,
         )
-        self._chunks = ChunkRoute(node, lambda: ledger.notes.versions, checks.wake.set)
+        self._chunks = ChunkRoute(
+            node.store, lambda: ledger.notes.versions, partial(range_of_peers, node), checks.wake.set
+        )
         if node.orders is not None:
             node.orders.listeners.append(self._obey)
 

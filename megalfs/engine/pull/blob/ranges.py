@@ -10,7 +10,7 @@ import logging
 import os
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 BLOCK_BYTES = 1 << 20
+HOLDER_S_MAX = 10.0  # the wait for a peer that is hashing the file
 HASHING_S = 0.5  # the pause before a peer that is hashing is asked again
 
 
@@ -273,6 +274,17 @@ async def trusted_holders(
         if holders or not asked or node.now() >= until:
             return holders
         await asyncio.sleep(HASHING_S)
+
+
+async def range_of_peers(node: PeerNode, oid: Oid, size: int, offset: int, length: int) -> bytes:
+    """One verified range of a blob that is recorded here, from the node's peers. Raises MegalfsError."""
+    is_secret = not await asyncio.to_thread(node.store.access.is_public, oid)
+    sources = node.settings.sources
+    holders = await trusted_holders(node, oid, size, sources, (), is_secret=is_secret, wait_s=HOLDER_S_MAX)
+    if holders is None:
+        raise NotFoundError("no other machine that has the file answers")
+    with closing(Ranges(node, oid, size, {}, holders=holders)) as ranges:
+        return await in_daemon_thread(lambda: ranges.read(offset, length))
 
 
 async def _best(
