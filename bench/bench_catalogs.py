@@ -1,11 +1,16 @@
 """One machine pulls a model from a bucket, a registry and a URL, beside boto3, oras and aria2c -x16, in one run.
 
-    sudo .venv/bin/python bench/bench_catalogs.py [s3] [oci] [https] [--mib 1024] [--shards 4] [--rounds 2]
+    sudo .venv/bin/python bench/bench_catalogs.py [s3] [oci] [https] [members] [--mib 1024] [--shards 4] [--rounds 2]
 
 The link has 1 Gbit/s, and all requests use TLS. MinIO serves the bucket and the URL, and docker-registry the artifact.
 The URL is one file of the model's whole size. Times are those of whole processes, as medians of interleaved rounds.
 megalfs has its default settings and a new root each time. So it also hashes and syncs the files, which only oras does
-in part. The programs are those of tests/real/parts.py.
+in part.
+
+`members` shows what early bytes gain (megalfs/catalogs/early.py): four members pull that one file from the bucket at
+the same time, with and without them, on links of `--mbit`. A limit of the rate turns them off, also a huge one.
+
+The programs are those of tests/real/parts.py.
 """
 
 import argparse
@@ -29,7 +34,7 @@ from common import machine, table, touch_free_memory
 from netns import Host, Network, why_not
 from real import parts
 
-MIB, MBIT = 1 << 20, 1000
+MIB, MEMBERS = 1 << 20, 4
 REGISTRY_PORT = 5000
 PUBLIC = {
     "Effect": "Allow",
@@ -93,9 +98,42 @@ def timed(host: Host, argv: list[str], environ: dict[str, str], work: Path, mode
     return seconds
 
 
+def together(hosts: list[Host], environ: dict[str, str], work: Path) -> float:
+    """The time until all members of a new cluster have the large file. The first one is also the tracker."""
+    with tempfile.TemporaryDirectory(dir=work) as homes, ExitStack() as stack:
+
+        def megalfs(host: Host, *argv: str) -> subprocess.Popen[str]:
+            (home := Path(homes, host.name)).mkdir(exist_ok=True)
+            command, own = [sys.executable, "-m", "megalfs", "-q", *argv], environ | {"HOME": str(home)}
+            process = subprocess.Popen(
+                host.command(command), env=own, cwd=home, stdout=subprocess.PIPE, text=True
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        ticket = Path(homes, "ticket")
+        ticket.write_text(
+            megalfs(hosts[0], "cluster", "init", "--address", f"{hosts[0].address}:7427").communicate()[0]
+        )
+        megalfs(hosts[0], "--json", "node", "start").stdout.readline()
+        for host in hosts[1:]:
+            megalfs(host, "cluster", "join", str(ticket)).wait()
+        started_at = time.perf_counter()
+        codes = [
+            each.wait() for each in [megalfs(host, "pull", "s3://models/one/", "-o", "out") for host in hosts]
+        ]
+        seconds = time.perf_counter() - started_at
+        copies = (Path(homes, host.name, "out/model.bin") for host in hosts)
+        if any(codes) or not all(filecmp.cmp(work / "served/one/model.bin", each, False) for each in copies):
+            raise SystemExit("bench_catalogs: a member has failed")
+        return seconds
+
+
 def measure(stack: ExitStack, work: Path, options: argparse.Namespace) -> list[list[str]]:
     """The table's rows."""
-    server, client = stack.enter_context(Network(2, MBIT)).hosts
+    server, *clients = stack.enter_context(Network(1 + MEMBERS, options.mbit)).hosts
+    client = clients[0]
     certificate = str(servers.write_certificate(work, f"IP:{server.address}"))
     environ = {
         "PATH": os.environ["PATH"], "HOME": str(work / "home"), "SSL_CERT_FILE": certificate,
@@ -125,7 +163,23 @@ def measure(stack: ExitStack, work: Path, options: argparse.Namespace) -> list[l
         "https": (url, one, "aria2c -x16", [*aria2c, f"--ca-certificate={certificate}", url]),
     }
     rows = []
-    for name in options.cases or cases:
+    for name in options.cases or [*cases, "members"]:
+        if name == "members":
+            limits = ({"MEGALFS_LIMIT_DOWN": "1000G"}, {})
+            rounds = [
+                [together(clients, environ | each, work) for each in limits] for _ in range(options.rounds)
+            ]
+            theirs, ours = map(statistics.median, zip(*rounds, strict=True))
+            rows.append(
+                [
+                    f"{MEMBERS} members",
+                    "without early bytes",
+                    f"{theirs:.2f}",
+                    f"{ours:.2f}",
+                    f"{ours / theirs:.2f}",
+                ]
+            )
+            continue
         target, model, rival, argv = cases[name]
         pull = [str(Path(sys.executable).with_name("megalfs")), "pull", target, "-o", "."]
         subprocess.run(
@@ -143,8 +197,9 @@ def measure(stack: ExitStack, work: Path, options: argparse.Namespace) -> list[l
 def main() -> None:
     """Prints the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("cases", nargs="*", metavar="CASE", help="s3 oci https")
+    parser.add_argument("cases", nargs="*", metavar="CASE", help="s3 oci https members")
     parser.add_argument("--mib", type=int, default=1024)
+    parser.add_argument("--mbit", type=float, default=1000)
     parser.add_argument("--shards", type=int, default=4)
     parser.add_argument("--rounds", type=int, default=2)
     options = parser.parse_args()

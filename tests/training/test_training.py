@@ -336,9 +336,10 @@ def test_the_programs_of_the_page(publisher, monkeypatch):
     model = SimpleNamespace(state_dict=lambda: weights)
     exec(trainer, {"batches": [1, 2], "model": model, "train": lambda _, batch: weights.update(step(batch))})
 
-    def load(path):
+    def load(path, into):
         raise SystemExit(int(number_at(path)))
 
+    monkeypatch.setitem(vars(megalfs), "load", load)  # the real one needs torch
     monkeypatch.setenv("MEGALFS_ROOT", "gpu")
     with pytest.raises(SystemExit, match="2"):
-        exec(server, {"load": load})
+        exec(server, {"model": model})
