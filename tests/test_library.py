@@ -1,6 +1,7 @@
 """`import megalfs`: the functions, as programs and notebooks call them."""
 
 import asyncio
+import inspect
 import pydoc
 import re
 import signal
@@ -77,6 +78,16 @@ def test_importing_it_loads_nothing() -> None:
 def test_help_lists_every_public_name() -> None:
     shown = pydoc.plain(pydoc.render_doc(megalfs))
     assert [name for name in megalfs.__all__ if f" {name}(" not in shown and not name.startswith("__")] == []
+
+
+def test_every_public_signature_can_be_inspected() -> None:
+    """`inspect` evaluates annotations, so none may name what only a type checker imports."""
+    public = [each for name in megalfs.__all__ if callable(each := getattr(megalfs, name))]
+    classes = [each for each in public if inspect.isclass(each)]
+    methods = [each for one in classes for _, each in inspect.getmembers(one, inspect.isfunction)]
+    for function in (*filter(inspect.isfunction, public), *methods):
+        if not function.__name__.startswith("_") or function.__name__ == "__init__":
+            assert inspect.signature(function) is not None
 
 
 def test_a_pull_where_an_event_loop_runs_and_from_threads(

@@ -1,4 +1,4 @@
-"""`megalfs.load` and `megalfs.tensors`."""
+"""`megalfs.load` and `megalfs.tensors`. Only their calls import torch, so `help(megalfs)` needs none."""
 
 import os
 from collections.abc import Callable, Generator, Sequence
@@ -8,13 +8,10 @@ from pathlib import Path
 from typing import Any, overload
 
 from megalfs.api.arguments import Texts, listed, path_of
-from megalfs.devices.device import queue_of
 from megalfs.engine.formats.layout import Tensor
 from megalfs.errors import NotFoundError, UsageError
 from megalfs.loading.files import Opener, ProvenFile, StrPath
-from megalfs.loading.live import fill
 from megalfs.loading.named import version_of
-from megalfs.loading.places import NewTensor
 from megalfs.loading.ring import moved
 
 type Include = Texts | Callable[[str], bool] | None
@@ -61,6 +58,8 @@ def load(  # type: ignore[misc]  # the overloads leave the options of the source
         return dict(
             tensors(source, device=device, include=include, peer=peer, tracker=tracker, key=key, root=root)
         )
+    from megalfs.loading.live import fill
+
     if device is not None:
         raise UsageError("into= leaves each tensor on its device, so leave out device=")
     with ExitStack() as stack:
@@ -91,6 +90,9 @@ def new_tensors(
     chosen: Sequence[tuple[ProvenFile, Sequence[Tensor]]], device: Any
 ) -> Generator[tuple[str, Any]]:
     """Yields tensors of open files, in their order. Those without numbers come first."""
+    from megalfs.devices.device import queue_of
+    from megalfs.loading.places import NewTensor
+
     queue = queue_of("cpu" if device is None else device)
     files = [(file, [NewTensor(each, queue) for each in some]) for file, some in chosen]
     for place in (each for _, places in files for each in places if not each.span.length):

@@ -8,6 +8,7 @@ import shutil
 import time
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Set
+from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -53,8 +54,6 @@ from megalfs.syntax.hostport import HostPort
 from megalfs.training.node import KeepingNode
 
 if TYPE_CHECKING:
-    from concurrent.futures import Future
-
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.store.naming import Signer
     from megalfs.syntax.node_key import NodeKey

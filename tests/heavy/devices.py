@@ -22,7 +22,7 @@ from torch.distributed.fsdp import fully_shard
 
 import megalfs
 from megalfs.devices import device as devices
-from megalfs.loading import live, load, ring
+from megalfs.loading import live, ring
 
 pytestmark = pytest.mark.filterwarnings("default")
 GPUS = ["cuda"] if torch.cuda.is_available() else []
@@ -83,7 +83,7 @@ def _home(tmp_path, monkeypatch):
 def device(request, monkeypatch):
     if request.param != "late":
         return request.param
-    for module in (devices, live, load):
+    for module in (devices, live):
         monkeypatch.setattr(module, "queue_of", LateQueue)
     return "cpu"
 

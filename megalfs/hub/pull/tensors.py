@@ -13,17 +13,15 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import numpy as np
 from msgspec.structs import replace
 
+from megalfs.engine.formats.layout import Tensor
 from megalfs.engine.formats.safetensors import read_metadata, write_header
 from megalfs.errors import ConfigError, UsageError
-
-if TYPE_CHECKING:
-    from megalfs.engine.formats.layout import Tensor
-    from megalfs.hub.pull.weights import Shard
+from megalfs.hub.pull.weights import Shard
 
 __all__ = ["TensorSlice", "Tensors", "loader"]
 
