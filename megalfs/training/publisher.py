@@ -4,10 +4,9 @@
 import atexit
 import logging
 import os
-import shutil
 import time
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -16,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 import msgspec
 
-from megalfs import on_disk
 from megalfs.api.arguments import (
     Texts,
     listed,
@@ -31,8 +29,7 @@ from megalfs.api.arguments import (
 from megalfs.devices.staging import StagingBuffer, copied
 from megalfs.devices.values import Values
 from megalfs.engine.cluster.signers import signer_for
-from megalfs.engine.disk.os_errors import map_os_errors
-from megalfs.engine.formats.state_dict import describe, has_dtensors, parse_dtype, step_files, unwrapped
+from megalfs.engine.formats.state_dict import cast_types, describe, parse_dtype, step_files
 from megalfs.engine.net.threads import start_daemon
 from megalfs.engine.node.local_node import post_node, running_node
 from megalfs.engine.protocol.names import parse_name
@@ -42,15 +39,15 @@ from megalfs.engine.publish.live import hand_snapshots
 from megalfs.engine.publish.name_readers import readers_of_name
 from megalfs.engine.publish.publishing import PublishedLink, publish_link
 from megalfs.engine.publish.staged_step import StagedStep, staging
-from megalfs.engine.publish.start_model import other_names_warning
 from megalfs.engine.store.root import Root
 from megalfs.engine.store.snapshots import NEXT, directory_of, locked, snapshots_in
 from megalfs.errors import (
     MegalfsError,
-    UsageError,
 )
 from megalfs.keep.core.lease import BEHIND_PATH, LastStep
 from megalfs.syntax.hostport import HostPort
+from megalfs.training.contents import StepContents
+from megalfs.training.models import StepWeights, is_sharded, weights_of
 from megalfs.training.node import KeepingNode
 
 if TYPE_CHECKING:
@@ -72,11 +69,12 @@ SHOWN_MAX = 8
 class _Push(msgspec.Struct, frozen=True):
     """The arguments of one `push`, not checked yet."""
 
-    state_dict: Mapping[str, Any]
+    source: Any
     reader: Texts
     dtype: object
     step: int | None
     message: str
+    checks: bool
     buffer: StagingBuffer | None  # for a push that does not wait
 
 
@@ -84,7 +82,7 @@ class Publisher:
     """Publishes a trainer's weights under a name after each step; as `megalfs publish --name NAME --live`.
 
         with megalfs.Publisher("policy") as publisher:
-            publisher.push(model.state_dict())
+            publisher.push(model)
 
     Attributes:
         address, key: of the node that serves the steps. Servers need them as `peer` and `key`.
@@ -106,8 +104,8 @@ class Publisher:
     ) -> None:
         """
         Args:
-            files: published beside the weights in every version, such as `config.json`. A directory stands for its
-                files, except for hidden ones and weights.
+            files: published beside the weights in every version, such as `config.json`. A directory stands for all
+                files below it, except for hidden ones and weights. The weights in it are the *start model*.
             reader: the keys that may read the steps besides the cluster, or "all". By default they are those of the
                 last step. Without readers and without a cluster, no other machine gets a step, and `push` warns.
             shared: in a cluster, any member may move a name that this begins, so a job can go on from other machines.
@@ -127,7 +125,6 @@ class Publisher:
         self._signer = signer_for(settings_with(trackers=listed(tracker) or None), shares=shared)
         self._buffer = StagingBuffer()
         self._pushed_at = 0.0
-        self._checked_names: set[str] = set()
         self._pending: Future[PublishedLink] | None = None
         self._failure: BaseException | None = None  # of the last step, if it ran in the background
         self._last: LastStep | None = None
@@ -148,38 +145,41 @@ class Publisher:
     @overload
     def push(
         self,
-        state_dict: Mapping[str, Any],
+        state_dict: Any,
         *,
         reader: Texts = (),
         dtype: object = None,
         step: int | None = None,
         message: str = "",
+        check: bool = True,
         wait: Literal[True] = True,
     ) -> PublishedLink: ...
 
     @overload
     def push(
         self,
-        state_dict: Mapping[str, Any],
+        state_dict: Any,
         *,
         reader: Texts = (),
         dtype: object = None,
         step: int | None = None,
         message: str = "",
+        check: bool = True,
         wait: Literal[False],
     ) -> Future[PublishedLink]: ...
 
     def push(
         self,
-        state_dict: Mapping[str, Any],
+        state_dict: Any,
         *,
         reader: Texts = (),
         dtype: object = None,
         step: int | None = None,
         message: str = "",
+        check: bool = True,
         wait: bool = True,
     ) -> PublishedLink | Future[PublishedLink]:
-        """Writes tensors of torch or numpy as safetensors, and publishes them as the name's next version.
+        """Writes a model's tensors as safetensors, and publishes them as the name's next version.
 
         Up to 5 GB go into `model.safetensors`, and more into shards of 1 GB with an index. The tensors may change
         as soon as it returns. It does not wait for receivers.
@@ -188,18 +188,22 @@ class Publisher:
         all ranks return the same version, or raise. Rank 0 signs it, and its `files` and readers count.
 
         Args:
+            state_dict: a model of transformers or peft, which gets the names of its `save_pretrained`; or a dict of
+                tensors of torch or numpy.
             reader: replaces the readers from this step on.
             dtype: floating-point tensors are published as this type, such as `torch.bfloat16` or "bfloat16".
+                Scales stay as they are, and so do tensors that the start model keeps in a wider type than its others.
             step, message: `versions` shows them, and `NAME@step-N` names the version.
+            check: with False, a dict is published also if it differs from the start model, or has names of peft.
             wait: with False, it returns a future once the tensors are copied into a buffer, which stays until `close`.
                 The next `push` and `close` wait for that step. Its failure is logged, and `close` raises it unless a
                 later step was pushed.
 
         Raises:
-            UsageError: a value is no tensor, or safetensors lacks its type. The last version stays.
+            UsageError: a tensor cannot be written, or no server would load the dict. The last version stays.
         """
-        stage = self._stage_shards if has_dtensors(state_dict) else self._stage
-        push = _Push(state_dict, reader, dtype, step, message, None if wait else self._buffer)
+        stage = self._stage_shards if is_sharded(state_dict) else self._stage
+        push = _Push(state_dict, reader, dtype, step, message, check, None if wait else self._buffer)
         publish = partial(self._publish, stage(push))
         self._failure = None
         keys = listed_keys(reader) or self._readers
@@ -213,17 +217,20 @@ class Publisher:
         return self._pending
 
     def _stage(self, push: _Push) -> _Publish:
-        tensors, signer = unwrapped(push.state_dict), self._signer_of(push)
+        weights, signer = weights_of(push.source), self._signer_of(push)
         dtype, peers = parse_dtype(push.dtype), (HostPort.parse(self.start().address),)
-        described, values = [describe(*each, dtype=dtype) for each in tensors.items()], Values(tensors)
+        contents = self._contents(weights, push, self._files)
+        types = cast_types(weights.tensors, dtype, contents.wide_names())
+        described = [describe(name, each, dtype=types[name]) for name, each in weights.tensors.items()]
+        is_adapter, values = contents.judge({each.name: each for each in described}), Values(weights.tensors)
         self._await_step()
-        readers, folder = self._check(tensors.keys(), push.reader), directory_of(self._root, self.name) / NEXT
+        readers, folder = self._check(push.reader), directory_of(self._root, self.name) / NEXT
         read_copy = copied(push.buffer, values, described)
-        files = step_files(described, read_copy or values.parts)
+        files = step_files(described, read_copy or values.parts, is_adapter=is_adapter)
         with ExitStack() as stack:
             stack.enter_context(staging(folder))
             stack.callback((step := StagedStep(folder)).stop)
-            self._copy_files(folder, {each.name for each in files})
+            contents.add_files(folder, {each.name for each in files})
             if read_copy is None:
                 step.write(files)
             staged = stack.pop_all()
@@ -246,22 +253,37 @@ class Publisher:
         return publish
 
     def _stage_shards(self, push: _Push) -> _Publish:
-        from megalfs.training.sharded import Intent, Ranks, ShardedStep
+        from megalfs.training.sharded import Contribution, Ranks, ShardedStep
 
         self._await_step()
         self._ranks = ranks = self._ranks or Ranks()
 
-        def intend() -> Intent:
-            tensors, address = unwrapped(push.state_dict), HostPort.parse(self.start().address)
-            listed_keys(push.reader)  # a bad argument must fail on all ranks
-            dtype, signer = parse_dtype(push.dtype), self._signer_of(push)
-            readers = None if ranks.rank else self._check(tensors.keys(), push.reader)
-            return Intent(tensors, dtype, address, readers, signer)
+        weights: StepWeights
+        contents: StepContents
 
+        def take_apart() -> set[str]:
+            nonlocal weights, contents
+            weights = weights_of(push.source)
+            contents = self._contents(weights, push, [] if ranks.rank else self._files)
+            return contents.wide_names()
+
+        def intend() -> Contribution:
+            address = HostPort.parse(self.start().address)
+            listed_keys(push.reader)  # a bad argument must fail on all ranks
+            types = cast_types(weights.tensors, parse_dtype(push.dtype), wide)
+            readers = None if ranks.rank else self._check(push.reader)
+            return Contribution(weights.tensors, types, address, readers, self._signer_of(push))
+
+        wide = ranks.agree(take_apart, lambda names: [names[0]] * len(names))
         step = ShardedStep(ranks, self._root, self.name)
-        step.stage(intend, self._copy_files, push.buffer)
+        step.stage(intend, contents.judge, contents.add_files, push.buffer)
         self._is_leader = step.is_leader
         return step.publish
+
+    def _contents(self, weights: StepWeights, push: _Push, files: list[Path]) -> StepContents:
+        return StepContents(
+            weights, files, dtype=parse_dtype(push.dtype), checks=push.checks, root=self._root.path
+        )
 
     def _signer_of(self, push: _Push) -> Signer:
         return self._signer.about(step=parse_step(push.step), message=parse_message(push.message))
@@ -272,19 +294,12 @@ class Publisher:
         self._last = LastStep(name=self.name, key=str(published.link.key), oid=str(published.oid))
         return published
 
-    def _check(self, names: Set[str], reader: Texts) -> list[NodeKey] | None:
+    def _check(self, reader: Texts) -> list[NodeKey] | None:
         """Raises or warns before any work for a step. Returns its readers."""
-        self._check_names(names)
         readers = readers_of(listed_keys(reader) or self._readers, self._root.path)
         with store_of(self._root) as store:
             self._signer.check(store, self.name)
             return self._default_readers(store) if readers is None else readers
-
-    def _check_names(self, names: Set[str]) -> None:
-        if names != self._checked_names:
-            for text in filter(None, (other_names_warning(path, names) for path in self._files)):
-                warnings.warn(text, stacklevel=5)
-            self._checked_names = set(names)
 
     def _warn_if_failed(self, done: Future[PublishedLink]) -> None:
         if (error := done.exception()) is not None:
@@ -307,16 +322,6 @@ class Publisher:
             )
             warnings.warn(text, stacklevel=5)
         return own if chosen is None else None
-
-    def _copy_files(self, folder: Path, taken: Set[str]) -> None:
-        for path in self._files:
-            with map_os_errors(f"cannot publish {str(path)!r}"):
-                for source in (
-                    filter(_is_beside_weights, sorted(path.iterdir())) if on_disk.is_dir(path) else [path]
-                ):
-                    if source.name in taken or on_disk.exists(folder / source.name):
-                        raise UsageError(f"the version would have two files named {source.name!r}")
-                    shutil.copyfile(source, folder / source.name)
 
     def close(self) -> None:
         """Waits up to `linger` until the known followers have the last step, and warns if some lack it.
@@ -374,20 +379,3 @@ class Publisher:
             self._await_step()
             self._linger_s, self._last, self._failure = 0.0, None, None
         self.close()
-
-
-def _is_beside_weights(path: Path) -> bool:
-    """A loader would prefer the starting model's shards, and an optimizer's state is not for servers."""
-    weights = (
-        ".safetensors",
-        ".bin",
-        ".pt",
-        ".pth",
-        ".gguf",
-        ".h5",
-        ".msgpack",
-        ".onnx",
-        ".distcp",
-        ".index.json",
-    )
-    return on_disk.is_file(path) and not path.name.startswith(".") and not path.name.endswith(weights)

@@ -71,7 +71,7 @@ def snapshots():
 
 def trains():
     """FSDP2 with tied weights, whose rows do not divide evenly among the ranks."""
-    warnings.filterwarnings("error", "the last step|no other machine|the step lacks")
+    warnings.filterwarnings("error", "the last step|no other machine")
     torch.manual_seed(1)
     config = LlamaConfig(
         vocab_size=4099, hidden_size=256, intermediate_size=1021, num_hidden_layers=4, num_attention_heads=4,

@@ -84,11 +84,59 @@ def test_the_names_of_wrappers_are_taken_off(publisher, given, written):
         assert sorted(load_file(next(versions) / "model.safetensors")) == written
 
 
-def test_other_names_than_those_of_the_start_model_get_a_warning(publisher):
-    save_file({"model.a": np.ones(3)}, "start/model-1.safetensors")
-    publisher.push({"model.a": np.ones(1), "tied": np.ones(1)})
-    with pytest.warns(UserWarning, match=r"such as 'model\.a', and has others, such as 'a'"):
-        publisher.push({"a": np.ones(1)})
+ONES, HALVES = np.ones((4, 4), "f4"), np.ones((64, 4), "f2")
+
+
+def newest():
+    with closing(megalfs.follow("policy", root="trainer")) as versions:
+        return next(versions)
+
+
+@pytest.mark.parametrize(
+    ("change", "refusal"),
+    [
+        ({"mlp.weight": None}, r"lacks 1 of its 5 tensors, such as 'mlp\.weight'"),
+        ({"value_head.weight": ONES.copy()}, r"has 1 that it lacks, such as 'value_head\.weight'"),
+        ({"mlp.weight": ONES[:2]}, r"has 'mlp\.weight' in the shape \(2, 4\), not \(4, 4\)"),
+        ({"embed_tokens.weight": None, "lm_head.weight": None}, "lacks 2"),
+        ({"mlp.lora_A.default.weight": ONES}, r"'mlp\.lora_A\.default\.weight' is a name of peft"),
+        ({"lm_head.weight": None, "rotary_emb.inv_freq": None, "model.layers.1.eh_proj.weight": None}, ""),
+        ({"shared_block.weight": ONES}, ""),
+    ],
+)
+def test_a_dict_must_be_the_start_model(publisher, change, refusal):
+    start = {"embed_tokens.weight": HALVES, "lm_head.weight": HALVES.copy(), "mlp.weight": ONES}
+    start |= {"rotary_emb.inv_freq": np.ones(2), "model.layers.1.eh_proj.weight": np.ones(2)}
+    save_file(start, "start/model.safetensors")
+    config = {"tie_word_embeddings": True, "num_hidden_layers": 1, "num_nextn_predict_layers": 1}
+    Path("start/config.json").write_text(json.dumps(config))
+    tensors = {name: each for name, each in (start | change).items() if each is not None}
+    if refusal:
+        with pytest.raises(megalfs.UsageError, match=refusal) as raised:
+            publisher.push(tensors)
+        assert "pass the model itself to push, or check=False" in raised.value.line
+    publisher.push(tensors, check=not refusal)
+    assert load_file(newest() / "model.safetensors").keys() == tensors.keys()
+
+
+def test_dtype_leaves_scales_and_what_the_start_model_keeps_wider(publisher):
+    start = {"norm.scale": HALVES, "gate.bias": ONES[0], "q.qweight": ONES.astype("i4"), "q.scales": HALVES}
+    save_file(start := start | {"k.weight_scale_inv": HALVES}, "start/model.safetensors")
+    publisher.push(
+        {name: each.astype("i4" if "qw" in name else "f4") for name, each in start.items()}, dtype="float16"
+    )
+    types = {name: each.dtype.name for name, each in load_file(newest() / "model.safetensors").items()}
+    assert types == dict.fromkeys(start, "float32") | {"norm.scale": "float16", "q.qweight": "int32"}
+
+
+def test_an_adapter_gets_the_file_name_of_peft_and_the_files_of_subdirectories(publisher):
+    for path in ("adapter_config.json", "templates/tool.jinja", "templates/old.bin", ".cache/token"):
+        Path("start", path).parent.mkdir(exist_ok=True)
+        Path("start", path).write_text("{}")
+    Path("start/templates/loop").symlink_to("..")
+    publisher.push({"base_model.model.q.lora_A.weight": ONES, "base_model.model.lm_head.weight": ONES})
+    found = sorted(str(each.relative_to(path)) for path in [newest()] for each in path.rglob("[!.]*.*"))
+    assert found == ["adapter_config.json", "adapter_model.safetensors", "templates/tool.jinja"]
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import chain
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from itertools import chain, takewhile
 from typing import Any
 
 import numpy as np
@@ -34,6 +34,14 @@ _TYPES = {
     "float4_e2m1fn_x2": ("F4", 1),  # torch counts pairs, and safetensors numbers
 }  # fmt: skip
 _FLOATS = ("bfloat16", "float16", "float32", "float64")  # integers and quantized numbers are never cast
+CAST_WIDTHS = dict(_TYPES[name] for name in _FLOATS)  # by the name in safetensors
+ADAPTER_FILE = "adapter_model.safetensors"  # peft reads no shards
+# The scales of quantised weights. The second pattern needs such a weight beside it, since norms have scales too.
+_SCALE = re.compile(
+    r"(^|\.)(weight|input|output|[qkv])_(\w+_)?(scales?|zero_point)(_\w+)?$|_scale_inv$|\.weight\.\w+$"
+)
+_MAY_BE_SCALE = re.compile(r"scale|absmax|zero|SCB")
+_QUANTISED = re.compile(r"int(4|8|32)|float[48]_")
 _NAMES = {dtype: name for name, (dtype, _) in _TYPES.items()}
 _WIDTHS = dict(_TYPES.values())
 
@@ -56,14 +64,27 @@ def unwrapped(tensors: Mapping[str, Any]) -> dict[str, Any]:
         UsageError: there is no tensor, or a name is unfit.
     """
     if not isinstance(tensors, Mapping) or not tensors:
-        raise UsageError("no tensors to publish", hint="pass a dict of tensors, such as model.state_dict()")
+        raise UsageError(
+            "no tensors to publish", hint="pass a model of transformers or peft, or a dict of tensors"
+        )
     names = [_WRAPPERS.sub("", _checked_name(name)) for name in tensors]
     while all(name.startswith(_DDP) for name in names):
         names = [name.removeprefix(_DDP) for name in names]
     [(name, count)] = Counter(map(_checked_name, names)).most_common(1)
     if count > 1:
         raise UsageError(f"two tensors are named {name!r} without the prefixes of their wrappers")
-    return dict(zip(names, tensors.values(), strict=True))
+    return dict(zip(names, map(plain, tensors.values()), strict=True))
+
+
+def plain(value: Any) -> Any:
+    """The tensor in a wrapper that adds no numbers of its own, as those of float8 training and of collectives do."""
+    if hasattr(value, "trigger_wait"):
+        return value.trigger_wait()
+    if hasattr(value, "__tensor_flatten__") and not hasattr(value, "full_tensor"):
+        inner = [getattr(value, each) for each in value.__tensor_flatten__()[0]]
+        if [(each.shape, each.dtype) for each in inner] == [(value.shape, value.dtype)]:
+            return inner[0]
+    return value
 
 
 def _checked_name(name: object) -> str:
@@ -85,24 +106,52 @@ def parse_dtype(dtype: object) -> str:
     return name
 
 
-def step_files(described: Sequence[Tensor], read: Read) -> list[StepFile]:
+def is_scale(name: str) -> bool:
+    """Whether a tensor is the scale of a quantised weight, by its name alone."""
+    return _SCALE.search(name) is not None
+
+
+def cast_types(tensors: Mapping[str, Any], dtype: str, wide: Set[str]) -> dict[str, str]:
+    """For each tensor, `dtype` or else "". Scales stay as they are, and so do the names in `wide`."""
+    if not dtype:
+        return dict.fromkeys(tensors, "")
+    quantised = {
+        name.rpartition(".")[0]
+        for name, each in tensors.items()
+        if _QUANTISED.search(str(getattr(each, "dtype", "")))
+    }
+
+    def stays(name: str) -> bool:
+        module, _, last = name.rpartition(".")
+        return name in wide or is_scale(name) or (module in quantised and bool(_MAY_BE_SCALE.search(last)))
+
+    return {name: "" if stays(name) else dtype for name in tensors}
+
+
+def step_files(described: Sequence[Tensor], read: Read, *, is_adapter: bool = False) -> list[StepFile]:
     """`model.safetensors`, or shards with an index for more than `ONE_FILE_BYTES_MAX`.
 
     Raises:
         UsageError: a tensor is only a placeholder.
     """
-    [shards] = shards_of([described])
+    [shards] = shards_of([described], is_adapter=is_adapter)
     return [shard_file(*each, read) for each in shards.items()] + index_files(shards)
 
 
-def shards_of(writers: Sequence[Sequence[Tensor]]) -> list[dict[str, list[Tensor]]]:
+def shards_of(
+    writers: Sequence[Sequence[Tensor]], *, is_adapter: bool = False
+) -> list[dict[str, list[Tensor]]]:
     """For each writer, its files and their tensors. The files are named as transformers names them.
+
+    An adapter is one file, of the first writer.
 
     Raises:
         UsageError: a tensor is only a placeholder.
     """
     ordered = [sorted(some, key=lambda each: (-_WIDTHS[each.dtype], each.name)) for some in writers]
     _check_gathered([*chain(*ordered)])
+    if is_adapter:
+        return [{ADAPTER_FILE: list(chain(*ordered))}, *({} for _ in ordered[1:])]
     is_large = sum(tensor.length for tensor in chain(*ordered)) > ONE_FILE_BYTES_MAX
     groups = [_dealt(some, SHARD_BYTES_MAX if is_large else math.inf) if some else [] for some in ordered]
     total = sum(map(len, groups))
@@ -159,6 +208,11 @@ def describe(name: str, value: Any, whole_shape: Sequence[int] | None = None, dt
         raise UsageError(f"{name!r} is no tensor of torch or numpy, but {type(value).__name__}")
     elif hasattr(value, "local_shards") or value.is_meta or str(value.layout) != "torch.strided":
         raise UsageError(f"{name!r} is sharded, sparse or has no data", hint="gather a full state dict first")
+    elif value.is_nested or any("__torch_dispatch__" in vars(each) for each in _subclasses(value)):
+        raise UsageError(
+            f"{name!r} is a {type(value).__name__}, whose numbers safetensors cannot hold",
+            hint="pass a plain tensor in its place, such as its dequantize()",
+        )
     if dtype and kind.removeprefix("torch.") in _FLOATS:
         kind = dtype
     if (known := _TYPES.get(kind.removeprefix("torch."))) is None:
@@ -168,6 +222,11 @@ def describe(name: str, value: Any, whole_shape: Sequence[int] | None = None, dt
     if known[0] == "F4":
         shape = (*shape[:-1], 2 * math.prod(shape[-1:]))
     return Tensor(name, known[0], shape, 0, length)
+
+
+def _subclasses(tensor: Any) -> Iterable[type]:
+    """A tensor's classes below torch's own."""
+    return takewhile(lambda each: each.__module__ != "torch", type(tensor).__mro__)
 
 
 def type_name(dtype: str) -> str:

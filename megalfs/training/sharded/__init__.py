@@ -13,6 +13,6 @@ The gloo group has the job's time-out. The keys of the job's machines join the r
 """
 
 from megalfs.training.sharded.ranks import Ranks
-from megalfs.training.sharded.step import Intent, ShardedStep
+from megalfs.training.sharded.step import Contribution, ShardedStep
 
-__all__ = ["Intent", "Ranks", "ShardedStep"]
+__all__ = ["Contribution", "Ranks", "ShardedStep"]

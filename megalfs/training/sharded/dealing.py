@@ -18,7 +18,7 @@ Box = tuple[tuple[range, ...], ...]
 """A part of a tensor: its indices in each dimension. FSDP over tensor parallelism can give several runs."""
 
 
-class Held(Struct, frozen=True):
+class TensorPart(Struct, frozen=True):
     """What one rank has of a tensor.
 
     Attributes:
@@ -36,11 +36,11 @@ class Held(Struct, frozen=True):
 class Gather(Struct, frozen=True):
     """A tensor that a rank writes, and the rank that has each of its parts."""
 
-    held: Held
+    held: TensorPart
     parts: list[tuple[int, Box]]
 
 
-class Share(Struct):
+class Assignment(Struct):
     """The work of one rank.
 
     Attributes:
@@ -67,13 +67,13 @@ def shape_of(box: Box) -> tuple[int, ...]:
     return tuple(sum(map(len, runs)) for runs in box)
 
 
-def deal(ranks: Sequence[Mapping[str, Held]]) -> list[Share]:
+def deal(ranks: Sequence[Mapping[str, TensorPart]], *, is_adapter: bool = False) -> list[Assignment]:
     """Gives each rank its share. Ranks may have different names, as the stages of a pipeline do.
 
     Raises:
         UsageError: the ranks disagree about a tensor, or lack a part of it.
     """
-    holders: dict[str, dict[int, Held]] = {}
+    holders: dict[str, dict[int, TensorPart]] = {}
     for rank, tensors in enumerate(ranks):
         for name, held in tensors.items():
             holders.setdefault(name, {})[rank] = held
@@ -86,7 +86,7 @@ def deal(ranks: Sequence[Mapping[str, Held]]) -> list[Share]:
         load, writer = loads[0]
         heapq.heapreplace(loads, (load + tensor.length, writer))
         dealt[writer].append(tensor)
-    shares = [Share(files) for files in shards_of(dealt)]
+    shares = [Assignment(files) for files in shards_of(dealt, is_adapter=is_adapter)]
     files = {name: each for share in shares for name, each in share.files.items()}
     shares[0].index = index_files(files)
     shares[0].all_names = {*files, *(each.name for each in shares[0].index)}
@@ -100,7 +100,7 @@ def deal(ranks: Sequence[Mapping[str, Held]]) -> list[Share]:
     return shares
 
 
-def _parts(holders: Mapping[int, Held], writer: int) -> list[tuple[int, Box]]:
+def _parts(holders: Mapping[int, TensorPart], writer: int) -> list[tuple[int, Box]]:
     """Chooses one sender for each part: the writer itself, or else a replica that differs from writer to writer."""
     (lowest, first), *_ = holders.items()
     name, replicas = first.tensor.name, dict[Box, list[int]]()

@@ -14,16 +14,16 @@ from msgspec.structs import replace
 from torch.distributed.tensor import DTensor, Shard
 
 from megalfs.engine.formats.layout import Tensor
-from megalfs.engine.formats.state_dict import Read, StepFile, describe, shard_file
+from megalfs.engine.formats.state_dict import Read, StepFile, describe, plain, shard_file
 from megalfs.errors import UsageError
-from megalfs.training.sharded.dealing import Box, Gather, Held, Share, shape_of
+from megalfs.training.sharded.dealing import Assignment, Box, Gather, TensorPart, shape_of
 from megalfs.training.sharded.ranks import Ranks
 
 _Cut = tuple[Any, int, int]
 """A placement, its number of parts, and the part of this rank."""
 
 
-def held_of(name: str, value: Any, dtype: str) -> Held:
+def held_of(name: str, value: Any, dtype: str) -> TensorPart:
     """Describes this rank's part of a tensor.
 
     Raises:
@@ -31,8 +31,8 @@ def held_of(name: str, value: Any, dtype: str) -> Held:
     """
     if not isinstance(value, DTensor):
         tensor, shape = describe(name, value, dtype=dtype), tuple(map(int, value.shape))
-        return Held(tensor, shape, _box(shape, ()), is_plain=True)
-    mesh, local, shape = value.device_mesh, value.to_local(), tuple(value.shape)
+        return TensorPart(tensor, shape, _box(shape, ()), is_plain=True)
+    mesh, local, shape = value.device_mesh, local_part(value), tuple(value.shape)
     tensor, box = describe(name, local, shape, dtype), None
     if not all(each.is_replicate() or hasattr(each, "_split_tensor") for each in value.placements):
         raise UsageError(f"{name!r} has the placements {value.placements}", hint="redistribute it first")
@@ -44,15 +44,15 @@ def held_of(name: str, value: Any, dtype: str) -> Held:
         box = _box(shape, cuts)
         if shape_of(box) != tuple(local.shape) and (all(box) or local.numel()):
             raise UsageError(f"the part of {name!r} has the shape {tuple(local.shape)}, not {shape_of(box)}")
-    return Held(tensor, shape, box, is_plain=False)
+    return TensorPart(tensor, shape, box, is_plain=False)
 
 
 def local_part(value: Any) -> Any:
     """What this rank has of a tensor."""
-    return value.to_local() if isinstance(value, DTensor) else value
+    return plain(value.to_local()) if isinstance(value, DTensor) else value
 
 
-def part_of(held: Held, local: Any) -> Tensor:
+def part_of(held: TensorPart, local: Any) -> Tensor:
     """Describes that part, in the type in which the tensor is published."""
     length = held.tensor.length // math.prod(held.shape) * math.prod(local.shape)
     return replace(held.tensor, shape=tuple(local.shape), length=length)
@@ -102,7 +102,7 @@ def _box(shape: tuple[int, ...], cuts: tuple[_Cut, ...]) -> Box:
 class Gathering:
     """One rank's rounds. It takes part in all of them after an error too, since other ranks wait for it."""
 
-    def __init__(self, ranks: Ranks, share: Share, parts: Mapping[str, Tensor], read: Read) -> None:
+    def __init__(self, ranks: Ranks, share: Assignment, parts: Mapping[str, Tensor], read: Read) -> None:
         self._ranks = ranks
         self._share = share
         self._parts = parts

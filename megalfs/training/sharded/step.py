@@ -19,6 +19,7 @@ from megalfs.devices.staging import StagingBuffer, copied
 from megalfs.devices.values import Values
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree, TreeEntry
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.formats.layout import Tensor
 from megalfs.engine.formats.manifest_fields import EncodedManifest
 from megalfs.engine.protocol.link import REPEATS_MAX
 from megalfs.engine.publish.live import note_sent, prune, remove_newest, sent_ages
@@ -30,18 +31,18 @@ from megalfs.engine.store.root import Root
 from megalfs.engine.store.snapshots import NEXT, directory_of
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
-from megalfs.training.sharded.dealing import Held, Share, deal
+from megalfs.training.sharded.dealing import Assignment, TensorPart, deal
 from megalfs.training.sharded.gathering import Gathering, held_of, local_part, part_of
 from megalfs.training.sharded.ranks import Ranks
 
 log = logging.getLogger(__name__)
 
 
-class Intent(Struct, frozen=True):
+class Contribution(Struct, frozen=True):
     """One rank's tensors, and the address of its node. Only the `readers` and the `signer` of rank 0 count."""
 
     tensors: Mapping[str, Any]
-    dtype: str
+    types: Mapping[str, str]
     address: HostPort
     readers: Sequence[NodeKey] | None
     signer: Signer
@@ -50,7 +51,7 @@ class Intent(Struct, frozen=True):
 class _Arrival(Struct, frozen=True):
     """What a rank tells rank 0 first. `root` is equal for the ranks that write into one directory."""
 
-    held: dict[str, Held]
+    held: dict[str, TensorPart]
     root: tuple[NodeKey, str, Path]
     address: HostPort
     readers: Sequence[NodeKey] | None
@@ -59,7 +60,7 @@ class _Arrival(Struct, frozen=True):
 class _Plan(Struct, frozen=True):
     """The answer of rank 0. `peers` has the address of each root's node."""
 
-    share: Share
+    share: Assignment
     leader: int
     peers: tuple[HostPort, ...]
     readers: Sequence[NodeKey] | None
@@ -89,7 +90,7 @@ class ShardedStep:
         self._step = StagedStep(self._folder)
         self._staged = ExitStack()
         self._tensors: Mapping[str, Any] = {}
-        self._held: dict[str, Held] = {}
+        self._held: dict[str, TensorPart] = {}
         self._is_copied = False
         self._entry: PublishedPath | None = None
 
@@ -100,16 +101,18 @@ class ShardedStep:
 
     def stage(
         self,
-        intend: Callable[[], Intent],
+        intend: Callable[[], Contribution],
+        judge: Callable[[Mapping[str, Tensor]], bool],
         add_files: Callable[[Path, Set[str]], None],
         buffer: StagingBuffer | None,
     ) -> None:
         """Returns when this rank's tensors are copied into the buffer, or else when all tensors are written.
 
         Args:
+            judge: called on rank 0 with the tensors of all ranks. It raises, or says whether they are an adapter.
             add_files: called on rank 0 with the directory of its files, and the names that the weights take.
         """
-        self._plan = self._ranks.agree(lambda: self._arrive(intend()), _plans)
+        self._plan = self._ranks.agree(lambda: self._arrive(intend()), partial(_plans, judge))
         with ExitStack() as stack:
             self._ranks.all_do(partial(self._prepare, stack, buffer))
             self._ranks.hear_first(partial(add_files, self._folder, self._plan.share.all_names))
@@ -118,14 +121,14 @@ class ShardedStep:
                 self._ranks.all_do(self._write)
             self._staged = stack.pop_all()
 
-    def _arrive(self, intent: Intent) -> _Arrival:
+    def _arrive(self, intent: Contribution) -> _Arrival:
         self._tensors, readers = intent.tensors, intent.readers
         self._signer = intent.signer
         if readers is None and not self._ranks.rank:
             with store_of(self._root) as store:
                 readers = readers_of_name(store, self._name)
         root = self._root.identity.public_key(), self._root.owner().boot, self._folder
-        held = {name: held_of(name, each, intent.dtype) for name, each in self._tensors.items()}
+        held = {name: held_of(name, each, intent.types[name]) for name, each in self._tensors.items()}
         self._held = held
         return _Arrival(held, root, intent.address, readers)
 
@@ -158,9 +161,7 @@ class ShardedStep:
             try:
                 # Only rank 0 knows the files beside the weights, so the others get the list from it.
                 entries = ranks.hear_first(lambda: self._entries(self._serve(written, written.elsewhere)))
-                ranks.all_do(
-                    lambda: self._serve(written, entries).oid if self.is_leader and ranks.rank else None
-                )
+                ranks.all_do(partial(self._serve_on_other_roots, written, entries))
             except Exception:
                 if self._entry is not None:  # else some failed steps would displace the named one
                     with store_of(self._root) as store:
@@ -192,6 +193,10 @@ class ShardedStep:
             )
         return self._entry
 
+    def _serve_on_other_roots(self, written: _Written, entries: Sequence[TreeEntry]) -> None:
+        if self.is_leader and self._ranks.rank:
+            self._serve(written, entries)
+
     def _entries(self, entry: PublishedPath) -> Sequence[TreeEntry]:
         for note in entry.notes:
             log.warning("%s", note)
@@ -210,8 +215,9 @@ class ShardedStep:
                 prune(store, self._name)
 
 
-def _plans(arrivals: list[_Arrival]) -> list[_Plan]:
-    shares, leaders = deal([each.held for each in arrivals]), dict[object, int]()
+def _plans(judge: Callable[[Mapping[str, Tensor]], bool], arrivals: list[_Arrival]) -> list[_Plan]:
+    is_adapter = judge({name: part.tensor for each in arrivals for name, part in each.held.items()})
+    shares, leaders = deal([each.held for each in arrivals], is_adapter=is_adapter), dict[object, int]()
     for rank, each in enumerate(arrivals):
         leaders.setdefault(each.root, rank)
     # A root without a file has nothing to publish.
