@@ -7,6 +7,7 @@ import secrets
 import stat
 from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Self
 
@@ -21,6 +22,7 @@ from megalfs.checkpoints.group import RankGroup, all_do
 from megalfs.checkpoints.machine import StrPath, errands_of, own_rank
 from megalfs.checkpoints.memory import is_written
 from megalfs.checkpoints.saving import Saving
+from megalfs.cpus import Progress, side_by_side
 from megalfs.engine.chunk.tree import TreeEntry
 from megalfs.engine.disk.copying import copy_file, reflink
 from megalfs.engine.disk.os_errors import map_os_errors
@@ -111,13 +113,20 @@ class Packed:
                 errands.start(make_room(Holders(errands.node, name))).result()
         self._stack.callback(saves.remove, name, self._waiting)
         self._stack.enter_context(saves.lock(name, self._waiting))
-        for each in dealt:
+
+        def copy(each: Dealt, progress: Progress) -> tuple[Dealt, Path]:
             source = files[each.path].resolve()
-            copy = saves.folder(name, self._waiting) / flat_name(each.path)
+            target = saves.folder(name, self._waiting) / flat_name(each.path)
             with map_os_errors(f"cannot copy {str(source)!r} to {str(saves.directory)!r}"):
-                if not reflink(source, copy):
-                    copy_file(source, copy)
-            self._dealt.append((each, copy))
+                if not reflink(source, target):
+                    copy_file(source, target, progress)
+            return each, target
+
+        with map_os_errors("cannot read the checkpoint"):
+            sizes = [files[each.path].stat().st_size for each in dealt]
+        self._dealt += side_by_side(
+            (size, partial(copy, each)) for each, size in zip(dealt, sizes, strict=True)
+        )
 
     def commit(self, group: RankGroup, turn: Turn, told: About) -> str:
         """Makes the copies of all ranks a version. Returns its oid."""
@@ -127,19 +136,21 @@ class Packed:
             )
 
     def _add(self, saving: Saving) -> list[TreeEntry]:
-        entries, adding = [], []
+        adding = []
         with saving.files() as files:
             for each, copy in reversed(self._dealt):  # the small ones first, so that the link has work early
+                if each.is_twin:
+                    continue
                 with map_os_errors(f"cannot write {str(copy)!r}"), copy.open("rb") as file:
-                    status = os.fstat(file.fileno())
-                    is_executable = bool(status.st_mode & stat.S_IXUSR)
-                    if each.is_twin:
-                        oid = Oid(hashlib.file_digest(file, "sha256").digest())
-                        entries.append(TreeEntry(each.path, is_executable, oid, status.st_size))
-                        continue
                     os.fsync(file.fileno())
+                    is_executable = _is_executable(copy)
                     copy.rename(files.place_of(each.path))
                 adding.append((files.add(each.path, each.is_sole), is_executable))
+            twins = ((each.path, copy) for each, copy in self._dealt if each.is_twin)
+            with map_os_errors("cannot read the copy of the checkpoint"):
+                entries = list(
+                    side_by_side((copy.stat().st_size, partial(_entry, path, copy)) for path, copy in twins)
+                )
             return entries + [replace(entry.result(), is_executable=mode) for entry, mode in adding]
 
     def __enter__(self) -> Self:
@@ -154,3 +165,13 @@ def _seen(name: str, status: os.stat_result) -> Seen:
     if fault is not None:
         raise UsageError(f"'{escape_for_terminal(name)}' cannot be saved: {fault}")
     return Seen(status.st_size, name, (status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
+
+
+def _entry(path: str, copy: Path, _progress: Progress) -> TreeEntry:
+    with copy.open("rb") as file:
+        oid = Oid(hashlib.file_digest(file, "sha256").digest())
+        return TreeEntry(path, _is_executable(copy), oid, os.fstat(file.fileno()).st_size)
+
+
+def _is_executable(path: Path) -> bool:
+    return bool(path.stat().st_mode & stat.S_IXUSR)

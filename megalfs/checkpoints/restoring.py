@@ -3,7 +3,7 @@
 import asyncio
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from copy import copy
 from typing import Self
 
@@ -22,6 +22,7 @@ from megalfs.stored.saves import Saves
 from megalfs.syntax.hostport import HostPort
 
 WHOLE_SHARE = 0.8  # a rank that needs this much of a file lets its node fetch all of it
+type Parts = Iterator[tuple[Span, memoryview]]
 
 
 def chosen_for(wish: Wish, ranks: Sequence[Rank], root: StrPath | None) -> Chosen | NoVersionError:
@@ -92,6 +93,16 @@ class Restoring:
         Args:
             stores: this machine's node fetches the files that are needed almost whole, so other ranks find them.
         """
+        with self.files(spans, stores=stores) as files:
+            for path, parts in files:
+                for span, view in parts:
+                    yield path, span, view
+
+    @contextmanager
+    def files(
+        self, spans: Mapping[str, Sequence[Span]], *, stores: bool = True
+    ) -> Iterator[Iterator[tuple[str, Parts]]]:
+        """As `read`, file by file. Within the block, each file may be read in a thread of its own."""
         chosen, wish = self.chosen, self._wish
         sizes = {path: sum(end - start for start, end in runs_of(each)) for path, each in spans.items()}
         with (
@@ -108,13 +119,16 @@ class Restoring:
                 whole = [path for path in lacking if sizes[path] >= WHOLE_SHARE * chosen.entries[path].size]
                 bringing = errands.start(self._bring(errands, whole, progress.arrived)) if whole else None
                 brought = set(whole)
-                for path in [*sorted(spans.keys() - brought), *whole]:
-                    if bringing is not None and path == whole[0]:
+
+                def parts(path: str) -> Parts:
+                    if bringing is not None and path in brought:
                         bringing.result()
                     entry, peers = chosen.entries[path], chosen.sources[path]
                     for span, view in read_file(errands, entry, peers, spans[path], wait_s=wish.wait_s):
                         progress.read(len(view), has_arrived=path in brought)
-                        yield path, span, view
+                        yield span, view
+
+                yield ((path, parts(path)) for path in [*sorted(spans.keys() - brought), *whole])
 
     async def _bring(self, errands: Errands, paths: Sequence[str], progress: Callable[[int], None]) -> None:
         chosen, own = self.chosen, await asyncio.to_thread(own_rank, self._root)

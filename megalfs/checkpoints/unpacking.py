@@ -6,7 +6,7 @@ import os
 import secrets
 import shutil
 import warnings
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,7 @@ from megalfs.api.arguments import root_of, settings_with, store_of
 from megalfs.checkpoints.files import files_at, status_of
 from megalfs.checkpoints.group import RankGroup, all_do, hear_coordinator
 from megalfs.checkpoints.machine import StrPath, own_rank
-from megalfs.checkpoints.restoring import Restoring
+from megalfs.checkpoints.restoring import Parts, Restoring
 from megalfs.cpus import side_by_side
 from megalfs.engine.chunk.tree import TreeEntry
 from megalfs.engine.disk.copying import copy_file
@@ -215,9 +215,15 @@ def _equal(found: Mapping[str, Path], entries: Mapping[str, TreeEntry]) -> set[s
 def _fetch(restoring: Restoring, folder: Path, entries: Sequence[TreeEntry]) -> None:
     for each in entries:
         (folder / each.path).touch(0o777 if each.is_executable else 0o666)
-    for path, _, view in restoring.read({each.path: whole_file(each.size) for each in entries if each.size}):
+
+    def write(path: str, parts: Parts, progress: Callable[[int], None]) -> None:
         with (folder / path).open("ab") as file:
-            file.write(view)
+            for _, view in parts:
+                progress(file.write(view))  # it raises after another file has failed
+
+    sizes = {each.path: each.size for each in entries if each.size}
+    with restoring.files({path: whole_file(size) for path, size in sizes.items()}) as files:
+        list(side_by_side((sizes[path], partial(write, path, parts)) for path, parts in files))
 
 
 def _set_aside(target: Path, commit: Commit) -> None:

@@ -5,6 +5,7 @@ import hashlib
 import logging
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 import megalfs_ext
+from megalfs.cpus import side_by_side
 from megalfs.engine.chunk.tree import TREE_BYTES_MAX
 from megalfs.engine.disk.files import pread_into
 from megalfs.engine.publish.unpublishing import forget_files
@@ -123,10 +125,17 @@ def _from_disk(store: Store, oid: Oid, runs: Sequence[Span]) -> Iterator[memoryv
         try:
             if manifest is None and sha256_of_fd(blob.fileno())[0] != oid.raw:
                 raise _damaged(store, blob)
-            for start, end in runs:
-                if (view := _read_run(blob, manifest, start, end)) is None:
-                    raise _damaged(store, blob)
-                yield view
+
+            def read(start: int, end: int, _progress: object) -> memoryview | None:
+                return _read_run(blob, manifest, start, end)
+
+            with closing(
+                side_by_side((end - start, partial(read, start, end)) for start, end in runs)
+            ) as views:
+                for view in views:
+                    if view is None:
+                        raise _damaged(store, blob)
+                    yield view
         except OSError as error:
             raise shortage(error) or _damaged(store, blob) from error
 

@@ -14,6 +14,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs import on_disk
+from megalfs.cpus import Progress, side_by_side
 from megalfs.engine.disk.copying import copy_file, reflink
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.paths import one_spelling, real_path
@@ -132,16 +134,23 @@ def _fill(
     moves: bool,
 ) -> Copy:
     copy = Copy(snapshot.path, [], {})
-    for file in [FileFound("", Stamp.of(path.stat()), False, False)] if files is None else files:
+
+    def take(file: FileFound, progress: Progress) -> tuple[FileFound, Path, Path]:
         source, target = real_path(path / file.name), copy.path / file.name
         target.parent.mkdir(parents=True, exist_ok=True)
         if moves:
             source.rename(target)
         else:
             if not reflink(source, target):
-                copy_file(source, target, None if go_on is None else lambda _: go_on(0))
+                copy_file(source, target, progress)
             if not file.stamp.is_untouched(Stamp.of(source.stat())):
                 raise ChangedError(f"{str(source)!r} changed while it was copied")
+        return file, source, target
+
+    if files is None:
+        files = [FileFound("", Stamp.of(path.stat()), False, False)]
+    works = ((0 if moves else file.stamp.size, partial(take, file)) for file in files)
+    for file, source, target in list(side_by_side(works, None if go_on is None else lambda _: go_on(0))):
         copy.files.append(replace(file, stamp=Stamp.of(target.stat()), is_link=False))
         copy.originals[str(target)] = str(source)
     return copy
