@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 
 from megalfs.engine.chunk.manifest import Manifest
 from megalfs.engine.disk.files import write_if_changed
+from megalfs.engine.disk.own_opens import note_open
 from megalfs.engine.disk.paths import real_path
 from megalfs.engine.disk.takeover import MANIFEST_SUFFIX
 from megalfs.engine.formats import safetensors
@@ -74,12 +75,14 @@ def write_manifests(store: Store, files: Iterable[tuple[Path, str, Oid]]) -> Non
                 name.endswith(".safetensors") and _has_header(path)
             ):
                 mode = stat.S_IMODE(path.stat().st_mode) & 0o444
+                note_open(real_path(_beside(path)))  # the node's own opens are no loads
                 write_if_changed(_beside(path), proven_manifest(store, path, oid).encode(), mode=mode)
         except (OSError, MegalfsError) as error:  # other loaders can use the version all the same
             log.warning("megalfs.load needs this node's root to verify %s: %s", path, error)
 
 
 def _has_header(path: Path) -> bool:
+    note_open(real_path(path))
     with path.open("rb") as file:
         return safetensors.is_safetensors(file.read(safetensors.PROBE_BYTES))
 

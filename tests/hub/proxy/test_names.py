@@ -40,7 +40,7 @@ def test_a_model_of_the_hub_is_kept(tmp_path: Path) -> None:
                 str(place),
                 str(models / "hf/acme/gated"),
             ]
-            assert {path.name: path.read_bytes() for path in place.iterdir()} == example()
+            assert {path.name: path.read_bytes() for path in place.glob("[!.]*")} == example()
             assert machine.run("keep", "hf://acme/nothing").code != 0
             (part,) = machine.ok("keep", "hf://acme/minilm/*.json").out.splitlines()
             assert {path.name for path in Path(part).iterdir()} == {"config.json"}
@@ -134,7 +134,7 @@ def test_an_edit_of_a_cached_configuration_does_not_reach_the_kept_model(tmp_pat
         machine.serve("node", "start", "--addr", "127.0.0.1:0")
         place = Path(machine.ok("keep", "hf://acme/minilm").out.strip())
         (snapshot / "config.json").write_bytes(b"edited")
-        assert {path.name: path.read_bytes() for path in place.iterdir()} == files
+        assert {path.name: path.read_bytes() for path in place.glob("[!.]*")} == files
 
 
 def test_a_kept_file_is_restored_after_an_edit_of_its_hard_link(tmp_path: Path) -> None:
