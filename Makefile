@@ -160,6 +160,7 @@ soak: $(READY)  ## ROUNDS of kill -9 at random moments, random walks of users, t
 	$(BIN)/python tests/soak/lfs.py $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/soak/repositories.py $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/soak/checkpoints.py $(if $(SEED),--seed $(SEED))
+	$(BIN)/python tests/soak/uploads.py $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/soak/cluster.py --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 fuzz: $(READY)  ## every parser on random input, FUZZ_SECONDS each

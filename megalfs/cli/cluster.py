@@ -43,8 +43,13 @@ def add_commands(commands: Commands) -> None:
         _owner,
         "show or change the key that owns a name; an operator changes it on all members",
     )
-    owner.add_argument("name", nargs="?", type=kept_name, metavar="NAME", help="a name (none: all)")
+    owner.add_argument(
+        "name", nargs="?", type=_name_or_pattern, metavar="NAME", help="a name, or 'OWNER/*' (none: all)"
+    )
     owner.add_argument("key", nargs="?", type=node_key, metavar="KEY", help="its new owner")
+    owner.add_argument(
+        "--shared", action="store_true", help="as an operator, let every member publish and upload NAME"
+    )
     owner.add_argument("--forget", action="store_true", help="leave NAME without an owner")
 
 
@@ -78,12 +83,37 @@ def _end_old_secret(context: Context) -> int:
     return end_old_secret(context)
 
 
+def _name_or_pattern(text: str) -> str:
+    owner = text.removesuffix("/*")
+    return kept_name(text) if owner == text or "/" in owner else f"{kept_name(owner)}/*"
+
+
+def _share(context: Context) -> int:
+    from megalfs.cli.orders import order_shared, order_unshared
+
+    args = context.args
+    if args.name is None or "@" in args.name or args.key is not None or args.shared == args.forget:
+        raise UsageError("give NAME --shared, 'OWNER/*' --shared or 'OWNER/*' --forget, without a KEY")
+    if args.forget:
+        order_unshared(context, args.name)
+        context.ui.note(
+            f"a new name of {args.name} belongs to its first publisher; the present ones stay shared"
+        )
+        return 0
+    for name in order_shared(context, args.name):
+        context.ui.answer({"name": name, "shared": True}, name)
+    context.ui.note(f"every member may now publish, label and prune {args.name}")
+    return 0
+
+
 def _owner(context: Context) -> int:
     from megalfs.cli.cluster_calls import asks_by_itself
     from megalfs.engine.store.name_owners import NameOwner, NameOwners
     from megalfs.engine.store.operator import operator_of
 
     args, ui, settings = context.args, context.ui, context.settings()
+    if args.shared or (args.name or "").endswith("/*"):
+        return _share(context)
     if args.forget and (args.name is None or args.key is not None):
         raise UsageError("--forget takes one NAME and no KEY")
     is_change = args.forget or args.key is not None

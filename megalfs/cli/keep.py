@@ -85,9 +85,7 @@ def add_commands(commands: Commands) -> None:
         "--as", "--job", dest="who", type=_job_id, metavar="WHO", help="the subscription's owner"
     )
     add_on(drop, "as an operator, end the ordered subscriptions of the machines")
-    drop.add_argument(
-        "--force", action="store_true", help="with --on: also if no other copy of the version is known"
-    )
+    drop.add_argument("--force", action="store_true", help="also if no other machine has the name's version")
 
 
 def add_job(parser: argparse.ArgumentParser) -> None:
@@ -318,8 +316,11 @@ def _drop(context: Context) -> int:
         return order_drop(context, list(dict.fromkeys(args.names)))
     if not args.names and not args.who:
         raise UsageError("give a NAME, or a subscriber with --as")
-    body = {"names": args.names, "who": args.who or ""}
+    body = {"names": args.names, "who": args.who or "", "force": args.force}
     answer = find_node(context)("/v1/local/drop", body=body)
+    if "refusal" in answer:
+        text, hint = cast("list[str]", answer["refusal"])
+        raise PolicyError(text, hint=hint)
     dropped, still = cast("list[str]", answer["dropped"]), cast("list[str]", answer["still"])
     for name in dropped:
         others = "; other subscriptions still keep it" if name in still else ""

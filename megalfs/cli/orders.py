@@ -16,11 +16,13 @@ from megalfs.engine.names.member_signer import MemberSigner
 from megalfs.engine.names.members import Members
 from megalfs.engine.node.local_node import node_endpoints
 from megalfs.engine.protocol.names import main_name
-from megalfs.engine.protocol.orders import DROP, GC, KEEP, OWNER, Machine, Order
+from megalfs.engine.protocol.orders import DROP, GC, KEEP, OWNER, SHARE, Machine, Order
 from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.engine.protocol.revisions import split_revision
 from megalfs.engine.store.operator import require_operator
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, TemporaryError
 from megalfs.fleet.dropping import refuse_last_copies
+from megalfs.fleet.inventory import cluster_inventory
 from megalfs.fleet.versions import versions_of
 from megalfs.fleet.view import fleet_document
 from megalfs.keep.core.keep import has_publisher, typed_name, without_channel
@@ -143,7 +145,9 @@ async def _present_owner(context: Context, node: PeerNode, name: str) -> list[Or
 
 def order_drop(context: Context, names: Sequence[str]) -> int:
     """Ends the ordered subscriptions of some machines."""
-    orders = [Order(DROP, name, pattern) for name in names for pattern in context.args.on]
+    orders = [
+        Order(DROP, name, pattern, force=context.args.force) for name in names for pattern in context.args.on
+    ]
 
     async def work(node: PeerNode) -> None:
         machines = await _machines(node, context.args.on)
@@ -227,3 +231,55 @@ def order_owner(context: Context, name: str, key: NodeKey | None) -> None:
             MemberSigner(
                 settings := context.settings(), message=f"given to {key}", outside=SignerErrands(settings)
             ).sign(store, record)
+
+
+def order_shared(context: Context, pattern: str) -> list[str]:
+    """Lets every member sign a name, or all of `OWNER/*`. Returns the names that had an owner.
+
+    A former owner's records stop counting, so the operator first signs their versions, channels and labels again.
+    """
+    settings, is_pattern = context.settings(), pattern.endswith("/*")
+    require_operator(settings, "--shared")
+
+    def is_meant(name: str) -> bool:
+        return name.startswith(pattern.removesuffix("*")) if is_pattern else main_name(name) == pattern
+
+    async def owned(node: PeerNode) -> dict[str, NameRecord | None]:
+        book, rows = (await _orders_of(node)).book, (await cluster_inventory(node))["rows"]
+        names = {each["name"] for each in rows} | {each.name for each in book.orders if each.verb == OWNER}
+        found = {}
+        for name in sorted(filter(is_meant, names if is_pattern else {*names, pattern})):
+            ruling = await asyncio.to_thread(
+                node.rulings.of, name, await Members.of(node.naming).signers(name)
+            )
+            if not ruling.is_shared:
+                found[name] = ruling.published
+        return found
+
+    async def share(node: PeerNode) -> None:
+        await _orders_of(node)
+        orders = [Order(OWNER, name, owner=str(min(node.cluster.shared_keys(name)))) for name in names]
+        if is_pattern:
+            orders.append(Order(SHARE, pattern, owner="members"))
+        await give_orders(context, node, orders, "--shared")
+
+    records = as_member(context, owned)
+    names = sorted(set(map(main_name, records)))
+    for record in filter(None, records.values()):
+        _sign_again(context, record)
+    as_member(context, share)
+    return names
+
+
+def _sign_again(context: Context, record: NameRecord) -> None:
+    signer = partial(MemberSigner, settings := context.settings(), outside=SignerErrands(settings))
+    with context.store(create=True) as store:
+        if signer().is_label(store, record.name):
+            signer(label=split_revision(record.name)[1]).give_label(store, record)
+        else:
+            signer().sign(store, record)
+
+
+def order_unshared(context: Context, pattern: str) -> None:
+    """Leaves the new names of `OWNER/*` to their first publishers again."""
+    as_member(context, lambda node: give_orders(context, node, [Order(SHARE, pattern)], "--forget"))

@@ -2,17 +2,16 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.protocol.orders import Machine, Order
 from megalfs.engine.protocol.pathrules import escape_for_terminal
-from megalfs.errors import MegalfsError, PolicyError, TemporaryError
+from megalfs.errors import PolicyError, TemporaryError
 from megalfs.fleet.core.last_copy import last_holders
 from megalfs.keep.core.keep import has_publisher, without_channel
-from megalfs.syntax.urls import S3_SCHEME
+from megalfs.keep.last_copies import has_origin
 
 
 async def refuse_last_copies(
@@ -22,7 +21,7 @@ async def refuse_last_copies(
     versions_of: Callable[[str], Awaitable[dict[str, Any]]],
     origins: Sequence[str],
 ) -> None:
-    """Raises PolicyError if the orders cover all known copies of a name's version, or of one of its channels.
+    """Raises PolicyError if the orders cover all copies of a name's version, or of a channel's, that answer.
 
     Args:
         orders: the book's, and then the new ones.
@@ -41,7 +40,7 @@ async def refuse_last_copies(
     ):
         answer = await versions_of(name)
         newest = next((each for each in answer["versions"] if each["is_newest"]), None)
-        if newest is None or answer["withdrawn"] or newest["copies"]:
+        if newest is None or answer["withdrawn"] or newest["copies"] or newest["bucket"]:
             continue
         keepers = [
             Machine(each["name"], each["host"], each["rack"], each["zone"])
@@ -51,10 +50,11 @@ async def refuse_last_copies(
                 for one in each["kept"]
             )
         ]
-        only_kept = {each.name for each in keepers}.intersection(newest["only_kept"])
-        last = last_holders(name, orders, keepers, set(newest["machines"]) - only_kept)
+        answering = [each for each in keepers if each.name in newest["machines"]]
+        others = set(newest["machines"]).difference(newest["only_kept"])
+        last = last_holders(name, orders, answering or keepers, others)
         size = SignedName.parse(newest["record"].encode()).record.size
-        if last and not await asyncio.to_thread(_has_origin, origins, Oid.parse(newest["oid"]), size):
+        if last and not await asyncio.to_thread(has_origin, origins, Oid.parse(newest["oid"]), size):
             shown = escape_for_terminal(name)
             verb = "has" if len(last) == 1 else "have"
             raise PolicyError(
@@ -69,14 +69,3 @@ def _is_safe_anyway(answer: dict[str, Any], *, is_channel: bool) -> bool:
     if newest is None:
         return bool(answer["withdrawn"]) or is_channel
     return bool(newest["copies"] or set(newest["machines"]).difference(newest["only_kept"]))
-
-
-def _has_origin(origins: Sequence[str], oid: Oid, size: int) -> bool:
-    """A bucket is asked. A web server counts without that."""
-    from megalfs.engine.net.web.s3 import Bucket
-
-    for url in origins:
-        with suppress(MegalfsError):
-            if not url.startswith(S3_SCHEME) or Bucket(url).has(oid, size):
-                return True
-    return False

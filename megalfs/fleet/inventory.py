@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct, to_builtins
 
-from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.names.core.ruling import Signers, offered
 from megalfs.engine.names.members import Members, Reply
@@ -16,6 +15,7 @@ from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.protocol.names import SignedName, main_name
 from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
+from megalfs.engine.store.holdings import has_whole
 from megalfs.engine.store.published_paths import all_published, total_size
 from megalfs.engine.swarm.calls import Asker, Digest32
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
@@ -23,7 +23,6 @@ from megalfs.fleet.core.machines import count_fitting
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
-    from megalfs.engine.store.blobs import Store
     from megalfs.syntax.hostport import HostPort
     from megalfs.syntax.node_key import NodeKey
 
@@ -84,18 +83,6 @@ class Row(Struct, kw_only=True):
     at: int
     size: int = 0
     copies: int = 0
-
-
-def has_whole(store: Store, oid: Oid, kind: str) -> bool:
-    """Whether a root has a file, or a directory with all its files. Blocks."""
-    with suppress(MegalfsError):
-        if not store.holds(oid, may_wait=False):
-            return False
-        entries = (
-            Tree.decode(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)).entries if kind == "tree" else ()
-        )
-        return all(store.holds(entry.oid, may_wait=False) for entry in entries)
-    return False
 
 
 class Inventory:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from megalfs.engine.formats.ids import Oid
 from megalfs.errors import MegalfsError
 from megalfs.fleet.core.machines import SILENT_S
-from megalfs.fleet.versions import has_tree
+from megalfs.keep.copies import has_tree
 from megalfs.keep.core.lease import LastStep
 from megalfs.syntax.node_key import NodeKey
 

@@ -11,13 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import batched
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
-from msgspec import Meta, Struct, to_builtins
+from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
-from megalfs.engine.chunk.tree import TREE_BYTES_MAX, Tree
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.names.core.ruling import Signers
 from megalfs.engine.names.histories import WantedHistory
@@ -29,29 +28,20 @@ from megalfs.engine.node.http.callers import Users
 from megalfs.engine.node.http.local_routes import LocalRoute, json_route
 from megalfs.engine.protocol.names import SignedName, main_name, parse_name
 from megalfs.engine.protocol.remarks import Remark, read_remark
-from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
 from megalfs.engine.protocol.revisions import chooses_version, split_revision, waiting_name
 from megalfs.engine.store.name_history import read_remarks
 from megalfs.engine.store.naming import known_records
 from megalfs.engine.store.published_paths import total_size
-from megalfs.engine.store.snapshots import live_directory
-from megalfs.engine.swarm.announcer import PEERS_PER_ANSWER_MAX
-from megalfs.engine.swarm.asking import ask_all
-from megalfs.engine.swarm.calls import Asker, Digest32
 from megalfs.errors import MegalfsError
-from megalfs.fleet.inventory import INVENTORY_PATH, Inventory, cluster_inventory, has_whole
-from megalfs.keep.core.keep import VERSIONS
+from megalfs.fleet.inventory import INVENTORY_PATH, Inventory, cluster_inventory
+from megalfs.keep.copies import WHOLE, answer_whole, whole_copies
 from megalfs.stored.counting import Counted, counted, in_buckets, look_at
 from megalfs.stored.holders import Holders
 from megalfs.stored.records import family_of, newest_records, parsed_records
 from megalfs.stored.saves import Saves
 
 if TYPE_CHECKING:
-    from megalfs.engine.net.peer.session import Session
     from megalfs.engine.node.node import PeerNode
-    from megalfs.engine.store.blobs import Store
-    from megalfs.engine.swarm.calls import Calls
-    from megalfs.syntax.hostport import HostPort
     from megalfs.syntax.node_key import NodeKey
 
 VERSIONS_PATH = "/v1/local/versions"
@@ -61,30 +51,6 @@ SHOWN_MAX = 20  # versions per name; each costs a request to every machine that 
 class _WantedVersions(Struct):
     name: str
     version: str = ""
-
-
-class _CompleteQuery(Struct):
-    """Asks whether a node has a whole blob, including all files if it is a directory."""
-
-    oid: Digest32
-    kind: Literal["blob", "tree"]
-
-
-class _Has(Struct):
-    """Whether a copy is complete. If so: the machine, the size of all files, and whether only `keep` holds it.
-
-    Attributes:
-        is_live: it is a snapshot of `publish --live`.
-    """
-
-    name: Annotated[str, Meta(max_length=255)]
-    is_whole: bool
-    size: int = 0
-    is_only_kept: bool = False
-    is_live: bool = False
-
-
-WHOLE = RemoteCall("whole", _CompleteQuery, _Has, Callers.ANYONE)
 
 
 class NameVersion(Struct, frozen=True, kw_only=True):
@@ -134,7 +100,7 @@ class VersionsService:
 
     def __init__(self, node: PeerNode) -> None:
         self._node = node
-        node.calls.serve(WHOLE, partial(_answer, node))
+        node.calls.serve(WHOLE, partial(answer_whole, node))
         Inventory(node).serve()
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
@@ -155,45 +121,6 @@ class VersionsService:
 
     async def _inventory(self, _: web.Request) -> web.Response:
         return web.json_response(await cluster_inventory(self._node))
-
-
-async def _answer(node: PeerNode, asker: Asker, wanted: _CompleteQuery) -> _Has:
-    def look() -> _Has:
-        oid = Oid(wanted.oid)
-        if node.may_read(asker.key, oid) and has_whole(node.store, oid, wanted.kind):
-            return _Has(
-                host_name()[:255],
-                True,
-                total_size(node.store, oid, wanted.kind),
-                _is_only_kept(node.store, oid, wanted.kind),
-                _is_live(node.store, oid),
-            )
-        return _Has("", False)
-
-    return await for_asker(look)
-
-
-def _is_only_kept(store: Store, oid: Oid, kind: str) -> bool:
-    """Whether some file of a whole copy lies only among the versions of kept names."""
-    tree = Tree.decode(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)) if kind == "tree" else None
-    return not all(
-        any(
-            VERSIONS not in place.path.parts and store.holds(each, at=place.path)
-            for place in store.index.each_place(each)
-        )
-        for each in ([oid] if tree is None else (entry.oid for entry in tree.entries))
-    )
-
-
-def _is_live(store: Store, oid: Oid) -> bool:
-    blob, live = store.find(oid), live_directory(store.root)
-    paths = [] if blob is None else [*blob.directories, *(each.path for each in blob.places)]
-    return any(each.is_relative_to(live) for each in paths)
-
-
-async def has_tree(calls: Calls, session: Session, oid: Oid) -> bool:
-    """Asks a connected node whether it has all files of a directory."""
-    return (await calls.ask_session(session, WHOLE, _CompleteQuery(oid.raw, "tree"))).is_whole
 
 
 class _Heard(Struct):
@@ -376,26 +303,15 @@ def _parsed(line: bytes, name: str) -> SignedName:
 
 async def _version(node: PeerNode, signed: SignedName, heard: _Heard, last: SignedName | None) -> NameVersion:
     record = signed.record
-    wanted = _CompleteQuery(record.oid.raw, record.kind)
-    endpoints: dict[HostPort, None] = dict.fromkeys(node.settings.peers)
-    is_partial_list = False
-    ask = partial(node.announcer.ask, oid=record.oid)
-    for listed in (await ask_all(node.peers, node.settings.trackers, ask, is_enough=bool)).values():
-        if isinstance(listed, MegalfsError):
-            is_partial_list = True
-        else:
-            endpoints |= dict.fromkeys(listed)
-            is_partial_list |= len(listed) >= PEERS_PER_ANSWER_MAX - 1  # this node is left out
-    own = await _answer(node, Asker(node.key.public, node.peers.instance, ""), wanted)
-    others = await ask_all(node.peers, endpoints, lambda at: node.calls.ask(at, WHOLE, wanted))
-    copies = [each for each in (own, *others.values()) if isinstance(each, _Has) and each.is_whole]
+    found = await whole_copies(node, record.oid, record.kind)
+    copies = [each for each in (found.own, *found.others) if each.is_whole]
     size = await for_asker(total_size, node.store, record.oid, record.kind)
     if record.kind == "tree":
         size = size or max((each.size for each in copies), default=0)
     return replace(
         _unasked(node, signed, heard, last),
         size=size if record.kind == "tree" else record.size,
-        is_partial_list=is_partial_list,
+        is_partial_list=found.is_partial_list,
         storage="live" if any(each.is_live for each in copies) else "in place",
         machines=sorted({each.name for each in copies}),
         only_kept=sorted(

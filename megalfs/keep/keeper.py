@@ -37,6 +37,7 @@ from megalfs.keep.core.ordered import is_ordered_now, last_gc, ordered_names
 from megalfs.keep.fetches import Fetches
 from megalfs.keep.following import Following
 from megalfs.keep.jobs import Jobs
+from megalfs.keep.last_copies import LastCopies
 from megalfs.keep.leases import Leases
 from megalfs.keep.ledger import Ledger, plan_of
 from megalfs.keep.links import Links
@@ -95,6 +96,7 @@ class Keeper:
             node, ledger, following, stagings, checks, links, tasks, self._let_one_go
         )
         reports = Reports(node.now, ledger, following, checks, links, fetches, jobs=self._jobs, leases=leases)
+        self._last_copies = LastCopies(node, ledger, tasks, self._machine)
         self._routes = KeepRoutes(
             settings=lambda: node.settings,
             key=node.key,
@@ -107,6 +109,7 @@ class Keeper:
             fetches=fetches,
             reports=reports,
             leases=leases,
+            last_copies=self._last_copies,
             tasks=tasks,
             next_pass=self._next_pass,
         )
@@ -237,6 +240,7 @@ class Keeper:
         self._links.hooks.start()
         plan = self._plan(now)  # plan again: a version that was just replaced stays for `keep_grace`
         self._fetches.follow(plan)
+        self._last_copies.follow(plan.drop)
         failure: MegalfsError | None = None
         for version in plan.drop:
             try:
@@ -289,7 +293,7 @@ class Keeper:
         return was_whole and await asyncio.to_thread(is_open, version, others)
 
     async def _let_go(self, version: Version) -> bool:
-        """Removes an unneeded version. Returns False while its name links to it or a program has it open."""
+        """Removes an unneeded version. Returns False while it is linked to, open, or the cluster's last copy."""
         if (fetch := self._fetches.running.get(version.path)) is not None:
             self._fetches.stop(fetch)
             return False
@@ -301,7 +305,7 @@ class Keeper:
             return False  # the next pass switches the link
         others = [each for each in self._ledger.notes.versions if each.path != version.path]
         if not await asyncio.to_thread(has_other_record, version, others):
-            if await self._is_open(version):
+            if await self._is_open(version) or not self._last_copies.may_go(version):
                 return False
             # Save this first, so that a half-removed version does not count as complete after a crash.
             self._ledger.note(version, is_whole=False, is_damaged=False)

@@ -30,6 +30,7 @@ from megalfs.keep.core.lease import FOLLOW_PATH, LAST_RUN, FollowAnswer, FollowR
 from megalfs.keep.core.ordered import FORMER
 from megalfs.keep.fetches import Fetches
 from megalfs.keep.following import Following
+from megalfs.keep.last_copies import LastCopies, refusal_of
 from megalfs.keep.leases import Leases
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.links import Links
@@ -56,6 +57,7 @@ class _KeepRequest(Struct):
 class _DropRequest(Struct):
     names: list[str]
     who: str
+    force: bool = False
 
 
 class KeepRoutes:
@@ -75,6 +77,7 @@ class KeepRoutes:
         fetches: Fetches,
         reports: Reports,
         leases: Leases,
+        last_copies: LastCopies,
         tasks: Tasks,
         next_pass: Callable[[], Awaitable[object]],
     ) -> None:
@@ -93,6 +96,7 @@ class KeepRoutes:
         self._fetches = fetches
         self._reports = reports
         self._leases = leases
+        self._last_copies = last_copies
         self._tasks = tasks
         self._next_pass = next_pass
 
@@ -236,6 +240,12 @@ class KeepRoutes:
 
     async def _drop(self, _: web.Request, asked: _DropRequest) -> web.Response:
         """Removes the subscriptions of `who` to the given names, or all of them if no name is given."""
+        held = set[str]()
+        if asked.force:
+            own = (each.name for each in self._ledger.notes.subscriptions if each.who == asked.who)
+            held = self._last_copies.force(asked.names or set(own))
+        elif not asked.who and (last := await self._last_copies.last_of(asked.names)) is not None:
+            return web.json_response({"dropped": [], "still": [], "refusal": refusal_of(last)})
         gone = [
             subscription
             for subscription in self._ledger.notes.subscriptions
@@ -249,7 +259,7 @@ class KeepRoutes:
             self._leases.forget(asked.names)
         await self._ledger.write()
         self._ledger.wake.set()
-        dropped = {subscription.name for subscription in gone}
+        dropped = {subscription.name for subscription in gone} | held
         still = {subscription.name for subscription in self._ledger.subscriptions()} & {
             *asked.names,
             *dropped,

@@ -59,6 +59,7 @@ class _Learned(Struct, frozen=True):
 
     signers: Signers
     is_sure: bool
+    is_ordered_shared: bool
 
 
 async def _heard_history(name: str, naming: NameService) -> tuple[list[SignedName], list[Remark]]:
@@ -110,7 +111,9 @@ class MemberSigner(Signer):
     def check(self, store: Store, name: str) -> None:
         """Raises PolicyError if the other members would ignore this machine's version."""
         self._check_revision(store, name)
-        if self._key_for(store, name).public in self._shared_keys(store, name) and not self._shares:
+        if self._key_for(store, name).public in self._shared_keys(store, name) and not self._is_meant_shared(
+            name
+        ):
             log.warning("'%s' is shared: any member can replace this version", escape_for_terminal(name))
 
     def current(self, store: Store, name: str) -> NameRecord:
@@ -193,7 +196,8 @@ class MemberSigner(Signer):
             await naming.orders.refresh()
         members, operator = members or Members.of(naming), self._settings.operator_key
         signers, is_sure = await asyncio.gather(members.signers(name), members.has_settled_tracker())
-        self._learned[name] = _Learned(signers, is_sure)
+        is_ordered_shared = naming.orders is not None and naming.orders.book.shares(name)
+        self._learned[name] = _Learned(signers, is_sure, is_ordered_shared)
         ruling = await asyncio.to_thread(self._ruling, naming.store, name)
         # The next `seq` must be higher than those of the records that it replaces.
         replaced = {operator, *naming.cluster.shared_keys(name)}
@@ -225,6 +229,9 @@ class MemberSigner(Signer):
     def _rulings(self, store: Store) -> Rulings:
         return Rulings(store, self._settings, Cluster(store.root.identity.public_key(), self._secrets(store)))
 
+    def _is_meant_shared(self, name: str) -> bool:
+        return self._shares or self._learned[name].is_ordered_shared
+
     def _key_for(self, store: Store, name: str) -> SigningKey:
         own, operator, ruling = (
             store.root.identity.load_or_create_key(),
@@ -233,7 +240,9 @@ class MemberSigner(Signer):
         )
         owners, shared = ruling.claimants, self._shared_keys(store, name)
         signed = shared.keys() & {each.key for each in self._learned[name].signers.records}
-        if ruling.is_shared or (not owners and (self._shares or (signed and self._settings.trusted_keys))):
+        if ruling.is_shared or (
+            not owners and (self._is_meant_shared(name) or (signed and self._settings.trusted_keys))
+        ):
             return next(iter(shared.values()))
         if trusted := self._settings.trusted_keys:
             return operator if operator and operator.public in trusted and own.public not in trusted else own

@@ -24,6 +24,7 @@ from megalfs.syntax.node_key import NodeKey
 
 OWNER, KEEP, DROP, GC = "owner", "keep", "drop", "gc"
 RESERVE, RELEASE = "reserve", "release"  # the order's `name` is an owner of the Hub, as in `hub_owners`
+SHARE = "share"  # the order's `name` is `OWNER/*`. Without an `owner` it ends an earlier one.
 END_SECRET = "end-secret"  # noqa: S105 - a verb; the order's `name` is the secret's fingerprint
 ORDERS_MAX = 20_000
 ORDERS_PER_SWAP_MAX = 500  # an order has at most 1 KiB
@@ -44,6 +45,7 @@ class Order(Struct, frozen=True, omit_defaults=True):
         seq: the signing time in seconds, or more than that of every order which the operator knew.
         now: the oid, or its first digits, of a version to which the path of the name moves without waiting for loads.
         now_seq: the `seq` of that version's record; 0 if each machine signs its own.
+        force: a drop deletes even the last copy of a version.
     """
 
     verb: str
@@ -53,6 +55,7 @@ class Order(Struct, frozen=True, omit_defaults=True):
     seq: int = 0
     now: Annotated[str, Meta(max_length=64)] = ""
     now_seq: int = 0
+    force: bool = False
 
     @property
     def subject(self) -> Subject:
@@ -167,6 +170,12 @@ class OrderBook:
             with suppress(UsageError):
                 return NodeKey.parse(signed.content.owner)
         return None
+
+    def shares(self, name: str) -> bool:
+        """Whether a name becomes a shared one with its first version."""
+        owner, slash, _ = name.partition("/")
+        signed = self._signed.get((SHARE, f"{owner}/*", ""))
+        return bool(slash and signed is not None and signed.content.owner)
 
     @cached_property
     def _by_mark(self) -> dict[bytes, bytes]:

@@ -154,3 +154,15 @@ def without_evicted(store: Store, blob: Blob, owner: ForeignOwner | None) -> Blo
 
     left = tuple(place for place in blob.places if not is_evicted(place))
     return blob if left == blob.places or is_published_here(store, blob.oid) else replace(blob, places=left)
+
+
+def has_whole(store: Store, oid: Oid, kind: str) -> bool:
+    """Whether a root has a file, or a directory with all its files. Blocks."""
+    with suppress(MegalfsError):  # a copy that cannot be read is none
+        if not store.holds(oid, may_wait=False):
+            return False
+        entries = (
+            Tree.decode(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)).entries if kind == "tree" else ()
+        )
+        return all(store.holds(entry.oid, may_wait=False) for entry in entries)
+    return False

@@ -50,6 +50,8 @@ class PulledFiles:
         self._first_bytes = 0  # of the table
         # The path, the key, and the mtime of the file that was there.
         self._expected: list[tuple[bytes, str, int | None]] = []
+        # By key: the notes of files that were there. The repair of a damaged one may fail, and be tried again.
+        self._earlier: dict[str, Writing] = {}
 
     def begin(self) -> None:
         """Call it before a pull changes the table."""
@@ -67,13 +69,22 @@ class PulledFiles:
             for path, oid in files
         ]
         self._expected += new
+        present = [key for _, key, before in new if before is not None]
+        words = self._words(WRITTEN) if present else {}
+        for key in present:
+            if (earlier := WRITTEN.decode(words.get(key))) is not None and earlier != _COMING:
+                self._earlier[key] = earlier
         self._put(WRITTEN, ((key, _COMING) for _, key, _ in new))
 
     def end(self) -> None:
-        """Adds the times of the expected files, and withdraws the notes of those that have not come."""
+        """Adds the times of the expected files, and puts back the earlier notes of those that have not come."""
         expected, self._expected = self._expected, []
+        earlier, self._earlier = self._earlier, {}
         times = ((key, _mtime_ns(path), before) for path, key, before in expected)
-        self._put(WRITTEN, ((key, None if now == before else _written_at(now)) for key, now, before in times))
+        self._put(
+            WRITTEN,
+            ((key, earlier.get(key) if now == before else _written_at(now)) for key, now, before in times),
+        )
         with suppress(OSError, MegalfsError):
             size = self._table.path.stat().st_size
             has_doubled = size > TABLE_BYTES_MIN and size.bit_length() > self._first_bytes.bit_length()

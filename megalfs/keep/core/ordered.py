@@ -85,6 +85,17 @@ def is_ordered_now(orders: Iterable[Order], machine: Machine, version: Version) 
     )
 
 
+def is_dropped_by_force(orders: Iterable[Order], machine: Machine, version: Version) -> bool:
+    """Whether the newest order about a version's name is a drop with `--force`. `orders` are oldest first."""
+    names = {version.name, without_channel(version.name)}
+    own = [
+        each
+        for each in orders
+        if each.verb in {KEEP, DROP} and each.name in names and machine.matches(each.pattern)
+    ]
+    return bool(own) and own[-1].force and version.seq <= own[-1].seq
+
+
 def last_gc(orders: Iterable[Order], machine: Machine) -> int:
     """The `seq` of the newest order to free a machine's replaced versions; 0 without one."""
     return max((each.seq for each in orders if each.verb == GC and machine.matches(each.pattern)), default=0)

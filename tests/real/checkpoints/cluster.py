@@ -2,6 +2,7 @@
 
 import mmap
 import shlex
+import shutil
 import sys
 
 from real import parts
@@ -32,6 +33,44 @@ def restore(checkpoints, to="out", **options):
     assert found == files_of(step), "WRONG BYTES"
     return step
 """
+HUB_CLIENT = """
+import base64, json, random, urllib.request
+def call(path, body=None, kind="application/json"):
+    request = urllib.request.Request(f"http://127.0.0.1:7427{path}", body, {"Content-Type": kind})
+    try:
+        return urllib.request.urlopen(request).read()
+    except urllib.error.HTTPError as error:
+        raise SystemExit(f"{path}: {error.code} {error.read()}")
+def content(number):
+    return random.Random(number).randbytes(200_000)
+def upload(number, repo="acme/m"):
+    file = {"path": "w.dat", "encoding": "base64", "content": base64.b64encode(content(number)).decode()}
+    lines = [{"key": "header", "value": {"summary": f"upload {number}"}}, {"key": "file", "value": file}]
+    body = "\\n".join(map(json.dumps, lines)).encode()
+    return json.loads(call(f"/api/models/{repo}/commit/main", body, "application/x-ndjson"))["commitOid"]
+def check(revision, number, repo="acme/m"):
+    assert call(f"/{repo}/resolve/{revision}/w.dat") == content(number), "WRONG BYTES"
+"""
+HUB = {"MEGALFS_HUB_OWNERS": "acme", "MEGALFS_HUB_UPSTREAM": ""}
+
+
+def hub_client(code):
+    return f"{sys.executable} -c {shlex.quote(HUB_CLIENT + code)}"
+
+
+def upload(machine, number, repo="acme/m"):
+    """Returns the commit."""
+    return machine.ok(hub_client(f"print(upload({number}, {repo!r}))")).out.strip()
+
+
+def load(machine, numbers):
+    """Compares the file of each revision with that of the upload of its number."""
+    machine.ok(hub_client(f"for each in {numbers!r}.items(): check(*each)"))
+
+
+def destroy(machine):
+    machine.close()
+    shutil.rmtree(machine.home / ".megalfs")
 
 
 def job(code):
