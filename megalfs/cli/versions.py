@@ -166,9 +166,8 @@ def _keep_named(context: Context, name: str, earlier: str, found: dict[str, Any]
     from megalfs.cli.checkpoints import after_label, bring_back, tell_holders
     from megalfs.engine.protocol.names import main_name
     from megalfs.engine.protocol.revisions import label_name
-    from megalfs.fleet.renaming import is_in_cluster
 
-    if found["bucket"] and not is_in_cluster(found):
+    if found["bucket"] and not found["copies"]:
         try:
             bring_back(context, main_name(earlier), found)
         except MegalfsError as error:

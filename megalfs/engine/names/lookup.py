@@ -163,7 +163,7 @@ async def buckets_of(name: str, signed: SignedName, names: Names) -> tuple[str, 
     if not record.is_shared or (main_name(name) == name and not record.is_rollback):
         return ()
     steps = await names.members.steps(WantedStep(main_name(name), str(record.oid)))
-    return tuple({each.bucket for each in steps if each.bucket.startswith(S3_SCHEME)})
+    return tuple({each.bucket.rstrip("/") + "/" for each in steps if each.bucket.startswith(S3_SCHEME)})
 
 
 async def refuse_few_digits(name: str, current: SignedName, store: Store, names: Names) -> None:
