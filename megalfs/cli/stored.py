@@ -57,6 +57,7 @@ def _prune(context: Context) -> int:
 
     from megalfs.cli.checkpoints import ask_holders
     from megalfs.engine.protocol.revisions import split_revision
+    from megalfs.stored.holders import Holders
     from megalfs.stored.pruning import PRUNE_PATH, WantedPrune, prune
 
     args = context.args
@@ -68,7 +69,10 @@ def _prune(context: Context) -> int:
         raise UsageError(f"--keep is at least 0, not {args.keep}")
     wanted = WantedPrune(name, revision, args.keep, args.dry_run)
     _show_pruned(
-        context, ask_holders(context, PRUNE_PATH, to_builtins(wanted), lambda node: prune(node, wanted))
+        context,
+        ask_holders(
+            context, PRUNE_PATH, to_builtins(wanted), lambda node: prune(Holders(node, name), wanted)
+        ),
     )
     return 0
 

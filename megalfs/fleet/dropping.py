@@ -10,8 +10,8 @@ from megalfs.engine.protocol.orders import Machine, Order
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.errors import PolicyError, TemporaryError
 from megalfs.fleet.core.last_copy import last_holders
+from megalfs.keep.copies import has_origin
 from megalfs.keep.core.keep import has_publisher, without_channel
-from megalfs.keep.last_copies import has_origin
 
 
 async def refuse_last_copies(

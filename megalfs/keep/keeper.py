@@ -32,12 +32,12 @@ from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError
 from megalfs.keep.checks import Checks
 from megalfs.keep.chunks import ChunkRoute
+from megalfs.keep.copies import LastCopies
 from megalfs.keep.core.keep import Plan, Version, by_location, settle, with_newest
 from megalfs.keep.core.ordered import is_ordered_now, last_gc, ordered_names
 from megalfs.keep.fetches import Fetches
 from megalfs.keep.following import Following
 from megalfs.keep.jobs import Jobs
-from megalfs.keep.last_copies import LastCopies
 from megalfs.keep.leases import Leases
 from megalfs.keep.ledger import Ledger, plan_of
 from megalfs.keep.links import Links

@@ -18,6 +18,7 @@ from megalfs.engine.node.http.local_routes import LocalRoute, json_route
 from megalfs.engine.protocol.health import Kept
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.keep.checks import CHECK_NOW_S_MAX, Checks
+from megalfs.keep.copies import LastCopies, refusal_of
 from megalfs.keep.core.keep import (
     Location,
     Subscription,
@@ -30,7 +31,6 @@ from megalfs.keep.core.lease import FOLLOW_PATH, LAST_RUN, FollowAnswer, FollowR
 from megalfs.keep.core.ordered import FORMER
 from megalfs.keep.fetches import Fetches
 from megalfs.keep.following import Following
-from megalfs.keep.last_copies import LastCopies, refusal_of
 from megalfs.keep.leases import Leases
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.links import Links

@@ -19,7 +19,6 @@ from megalfs.stored.records import mover_key
 from megalfs.stored.tidying import tidy
 
 if TYPE_CHECKING:
-    from megalfs.engine.node.node import PeerNode
     from megalfs.stored.core.lineage import Commit
 
 PRUNE_PATH = "/v1/local/checkpoints/prune"
@@ -34,7 +33,7 @@ class WantedPrune(Struct):
     is_dry: bool = False
 
 
-async def prune(node: PeerNode, wanted: WantedPrune) -> dict[str, Any]:
+async def prune(holders: Holders, wanted: WantedPrune) -> dict[str, Any]:
     """Returns a JSON object with the fate of each version, and the bytes that the machines gain.
 
     Raises:
@@ -43,7 +42,7 @@ async def prune(node: PeerNode, wanted: WantedPrune) -> dict[str, Any]:
         TemporaryError: the name's version is not certain, or no holder has stored the mark.
     """
     name = main_name(parse_name(wanted.name))
-    holders = Holders(node, name)
+    node = holders.node
     await holders.look()
     run = await holders.look_at_all()
     if not run.commits:
