@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from megalfs.engine.protocol.names import main_name, parse_name
 from megalfs.engine.protocol.statements import sign_statement
 from megalfs.errors import NotFoundError, PolicyError, TemporaryError
 from megalfs.stored.core.freeing import Fate, pruned
@@ -41,8 +40,7 @@ async def prune(holders: Holders, wanted: WantedPrune) -> dict[str, Any]:
         PolicyError: this machine may not move the name.
         TemporaryError: the name's version is not certain, or no holder has stored the mark.
     """
-    name = main_name(parse_name(wanted.name))
-    node = holders.node
+    node, name = holders.node, holders.name
     await holders.look()
     run = await holders.look_at_all()
     if not run.commits:

@@ -18,7 +18,7 @@ from megalfs.engine.names.steps import STEP
 from megalfs.engine.net.tasks import Tasks, jittered, repeat
 from megalfs.engine.node.http.callers import Users
 from megalfs.engine.node.http.local_routes import json_route
-from megalfs.engine.protocol.names import parse_name
+from megalfs.engine.protocol.names import main_name, parse_name
 from megalfs.engine.swarm.asking import ask_all
 from megalfs.engine.swarm.calls import OwnNodeError
 from megalfs.errors import MegalfsError
@@ -87,7 +87,7 @@ class CheckpointService:
         return web.json_response(await keep_labelled(self._node, wanted))
 
     async def _prune(self, _: web.Request, wanted: WantedPrune) -> web.Response:
-        return web.json_response(await prune(Holders(self._node, parse_name(wanted.name)), wanted))
+        return web.json_response(await prune(Holders(self._node, main_name(parse_name(wanted.name))), wanted))
 
     async def _tick(self) -> None:
         if self._known is None:  # the other members may have started with this node
