@@ -112,7 +112,7 @@ def start_machine(stack: ExitStack, host: Host, home: Path, tracker: str) -> dic
     environ = os.environ | {
         "MEGALFS_ROOT": str(home / "root"), "MEGALFS_CLUSTER_SECRET": str(home.parent / "secret"), "HOME": str(home),
         "MEGALFS_TRACKERS": f"http://{tracker}:7427", "MEGALFS_HUB_UPSTREAM": "", "MEGALFS_DISCOVER": "false",
-        "MEGALFS_FOLLOW_CLUSTER": "true",
+        "MEGALFS_FOLLOW_CLUSTER": "true", "MEGALFS_HOST": home.name,
     }  # fmt: skip
     node, rsync = (
         [sys.executable, "-m", "megalfs", "-q", "node", "start"],

@@ -60,7 +60,7 @@ class Machine:
         self.stack, self.host, self.home = stack, host, home
         self.environ = os.environ | {
             "HOME": str(home), "MEGALFS_ROOT": str(home / "root"), "MEGALFS_KEEP_DIR": str(home / "kept"),
-            "MEGALFS_HUB_UPSTREAM": "", "MEGALFS_DISCOVER": "false",
+            "MEGALFS_HUB_UPSTREAM": "", "MEGALFS_DISCOVER": "false", "MEGALFS_HOST": home.name,
         }  # fmt: skip
         home.mkdir()
         run(

@@ -79,6 +79,7 @@ class Run:
         url = self.given.hub.url
         user = Person(self._top / name, {"MEGALFS_HUB_UPSTREAM": url, "HF_ENDPOINT": url})
         user.prefix = ["env"]
+        user.environ["MEGALFS_HOST"] = name  # each counts as a machine for `copies`
         user.environ["PATH"] = f"{Path(MEGALFS).parent}:{os.environ['PATH']}"
         self._stack.callback(user.close)
         return user

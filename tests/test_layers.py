@@ -250,7 +250,7 @@ def test_one_policy_repeats_requests(modules: list[Module]) -> None:
 
 def test_few_files_take_the_whole_node(modules: list[Module]) -> None:
     """A function that uses two or three parts of the node takes those parts."""
-    assert sum("PeerNode" in each.text for each in modules) <= 107
+    assert sum("PeerNode" in each.text for each in modules) <= 104
 
 
 def test_no_unreadable_path_counts_as_absent(modules: list[Module]) -> None:

@@ -28,7 +28,7 @@ from megalfs.stored import committing
 from megalfs.stored.choosing import NoVersionError, Wish
 from megalfs.stored.committing import About, Terms
 from megalfs.stored.core.lineage import Turn
-from megalfs.stored.holders import Holders, shown
+from megalfs.stored.holders import NameHolders, shown
 from megalfs.training.ending import Background
 
 if TYPE_CHECKING:
@@ -195,7 +195,7 @@ class TrainingJob:
 
         def ask(told: About) -> None:
             with errands_of(self._root) as errands:
-                holders = Holders(errands.node, terms.name, job=[own_rank(self._root).address])
+                holders = NameHolders(errands.node, terms.name, job=[own_rank(self._root).address])
                 errands.start(committing.check(holders, terms, turn, told, remedy=resume)).result()
 
         def check(group: RankGroup) -> None:

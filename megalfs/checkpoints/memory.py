@@ -9,7 +9,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from megalfs.checkpoints.files import FileStamp, stamp_of, stamps_below
-from megalfs.stored.core.lineage import Commit, Named, Turn
+from megalfs.stored.core.lineage import Named, StoredCommit, Turn
 
 
 class Memory(Struct):
@@ -41,7 +41,7 @@ def next_turn(name: str) -> Turn:
     return replace(memory_of(name).turn, began=time.monotonic_ns())
 
 
-def note_restore(name: str, restored: Commit, seen: Named | None) -> None:
+def note_restore(name: str, restored: StoredCommit, seen: Named | None) -> None:
     """Begins a new branch.
 
     Args:

@@ -32,7 +32,7 @@ from megalfs.engine.store.root import Root
 from megalfs.errors import UsageError
 from megalfs.stored.committing import About, Terms, make_room
 from megalfs.stored.core.lineage import Turn, save_id
-from megalfs.stored.holders import Holders
+from megalfs.stored.holders import NameHolders
 from megalfs.stored.messages import FILES_MAX, flat_name
 from megalfs.stored.saves import Saves
 
@@ -110,7 +110,7 @@ class Packed:
         saves = Saves(store, settings_with())
         if dealt and saves.has_killed(name):
             with errands_of(self._root, is_hasty=True) as errands:
-                errands.start(make_room(Holders(errands.node, name))).result()
+                errands.start(make_room(NameHolders(errands.node, name))).result()
         self._stack.callback(saves.remove, name, self._waiting)
         self._stack.enter_context(saves.lock(name, self._waiting))
 

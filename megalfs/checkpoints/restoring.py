@@ -15,7 +15,7 @@ from megalfs.engine.cluster.errands import Errands
 from megalfs.stored.bucket import Milestones
 from megalfs.stored.choosing import Choice, Chosen, NoVersionError, Wish
 from megalfs.stored.copying import bring
-from megalfs.stored.holders import Holders
+from megalfs.stored.holders import NameHolders
 from megalfs.stored.messages import PEERS_MAX, WantedHold
 from megalfs.stored.reading import Span, read_file, runs_of
 from megalfs.stored.saves import Saves
@@ -32,7 +32,7 @@ def chosen_for(wish: Wish, ranks: Sequence[Rank], root: StrPath | None) -> Chose
     with errands_of(root) as errands:
 
         async def choose() -> Chosen:
-            holders = Holders(errands.node, wish.name, job=[own, *(each.address for each in ranks)])
+            holders = NameHolders(errands.node, wish.name, job=[own, *(each.address for each in ranks)])
             return await Choice(holders, wish, HostPort.parse(own)).make()
 
         try:
@@ -134,7 +134,7 @@ class Restoring:
         chosen, own = self.chosen, await asyncio.to_thread(own_rank, self._root)
         peers = list(dict.fromkeys(peer for path in paths for peer in chosen.sources[path]))[:PEERS_MAX]
         wanted = WantedHold(self._wish.name, chosen.commit.save, list(map(chosen.file, paths)), peers)
-        holders = Holders(errands.node, self._wish.name)
+        holders = NameHolders(errands.node, self._wish.name)
         await bring(holders, HostPort.parse(own.address), wanted, wait_s=self._wish.wait_s, progress=progress)
 
     def succeed(self) -> None:

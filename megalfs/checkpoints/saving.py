@@ -18,11 +18,11 @@ from megalfs.engine.protocol.names import parse_name
 from megalfs.engine.protocol.remarks import parse_message, parse_step
 from megalfs.errors import UsageError
 from megalfs.stored import committing
-from megalfs.stored.committing import About, Intent, Share, Terms
+from megalfs.stored.committing import About, Intent, RankShare, Terms
 from megalfs.stored.copying import Copying
-from megalfs.stored.core.lineage import KEEP_MAX, Commit, Turn
-from megalfs.stored.holders import Holders
-from megalfs.stored.messages import File, flat_name
+from megalfs.stored.core.lineage import KEEP_MAX, StoredCommit, Turn
+from megalfs.stored.holders import NameHolders
+from megalfs.stored.messages import StoredFile, flat_name
 from megalfs.stored.saves import Saves
 from megalfs.syntax.urls import parse_s3_url
 
@@ -87,7 +87,7 @@ class Saving:
         self._share = group.agree(lambda: own_rank(root), self._begin)
         self.rank = self._share.rank
 
-    def _begin(self, ranks: Sequence[Rank]) -> list[Share]:
+    def _begin(self, ranks: Sequence[Rank]) -> list[RankShare]:
         self._intent = replace(self._intent, job=[(each.key, each.address) for each in ranks])
         with errands_of(self._root, is_hasty=True) as errands:
             shares = errands.start(committing.begin(errands.node, self._intent)).result()
@@ -111,10 +111,11 @@ class Saving:
     def await_copies(self, entries: Iterable[TreeEntry]) -> None:
         """On the coordinator: does the long part of `commit` ahead of it."""
         files = {
-            flat_name(each.path): File(flat_name(each.path), each.oid.raw, each.size) for each in entries
+            flat_name(each.path): StoredFile(flat_name(each.path), each.oid.raw, each.size)
+            for each in entries
         }
 
-        async def secure(holders: Holders) -> None:
+        async def secure(holders: NameHolders) -> None:
             copying = Copying(holders, self._share.save, self._terms.copies)
             await holders.find()
             await copying.find_takers()
@@ -123,7 +124,7 @@ class Saving:
         with errands_of(self._root, is_hasty=True) as errands:
             errands.start(secure(self._intent.holders(errands.node))).result()
 
-    def commit(self, entries: Iterable[TreeEntry]) -> Commit:
+    def commit(self, entries: Iterable[TreeEntry]) -> StoredCommit:
         """On the coordinator: waits for the copies of all ranks' files, and moves the name."""
         with self, errands_of(self._root, is_hasty=True) as errands:
             work = committing.commit(errands.node, self._intent, self._share, list(entries))

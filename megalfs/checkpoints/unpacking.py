@@ -27,7 +27,7 @@ from megalfs.engine.store.root import Root
 from megalfs.engine.store.verify import stamp_holding
 from megalfs.errors import TemporaryError
 from megalfs.stored.copying import waiting
-from megalfs.stored.core.lineage import STEP, Commit
+from megalfs.stored.core.lineage import STEP, StoredCommit
 from megalfs.stored.holders import shown
 from megalfs.stored.reading import whole_file
 from megalfs.stored.saves import Saves
@@ -160,7 +160,7 @@ def _found(restoring: Restoring, target: Path) -> dict[str, Path]:
     return found
 
 
-def _name_of(commit: Commit) -> str:
+def _name_of(commit: StoredCommit) -> str:
     """Any member can write a commit, so its path is checked."""
     if (name := commit.path.removesuffix("/")) and name_fault(name) is None:
         return name
@@ -226,7 +226,7 @@ def _fetch(restoring: Restoring, folder: Path, entries: Sequence[TreeEntry]) -> 
         list(side_by_side((sizes[path], partial(write, path, parts)) for path, parts in files))
 
 
-def _set_aside(target: Path, commit: Commit) -> None:
+def _set_aside(target: Path, commit: StoredCommit) -> None:
     names = (
         target.with_name(set_aside_name(target.name, commit.oid, number)) for number in itertools.count(1)
     )

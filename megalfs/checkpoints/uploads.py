@@ -16,8 +16,8 @@ from megalfs.stored.bucket import Milestones
 from megalfs.stored.choosing import Wish
 from megalfs.stored.committing import Terms
 from megalfs.stored.core.freeing import Pin
-from megalfs.stored.core.lineage import Commit
-from megalfs.stored.holders import Holders
+from megalfs.stored.core.lineage import StoredCommit
+from megalfs.stored.holders import NameHolders
 from megalfs.stored.reading import whole_file
 from megalfs.stored.saves import Saves
 from megalfs.stored.tidying import tidy
@@ -42,7 +42,7 @@ class MilestoneUploads:
             errands_of(self._root) as errands,
             Saves(errands.node.store, errands.node.settings).turn(name, "upload"),
         ):
-            holders = Holders(errands.node, name, job=[own_rank(self._root).address])
+            holders = NameHolders(errands.node, name, job=[own_rank(self._root).address])
             run = errands.start(holders.look()).result()
             for commit in sorted(run.commits.values(), key=lambda each: each.order):
                 pin = run.pins.get(commit.save)
@@ -67,7 +67,7 @@ class MilestoneUploads:
         if failures:
             raise failures[0]
 
-    def _upload(self, commit: Commit, *, saved_s: int) -> None:
+    def _upload(self, commit: StoredCommit, *, saved_s: int) -> None:
         terms = self._terms
         wish = Wish(name=terms.name, version=commit.oid, fallback=False, to="", wait_s=terms.wait_s)
         bucket = Milestones(terms.to, terms.name)

@@ -238,13 +238,13 @@ def collect_checkpoints(context: Context, store: Store, report: GcReport) -> Non
     if not books:
         return
     from megalfs.engine.cluster.errands import Errands
-    from megalfs.stored.holders import Holders
+    from megalfs.stored.holders import NameHolders
     from megalfs.stored.tidying import fates_here
 
     with Errands(store, context.settings()) as errands:
         for name in (each.name for each in books):
             try:
-                fates = errands.start(fates_here(Holders(errands.node, name), saves)).result()
+                fates = errands.start(fates_here(NameHolders(errands.node, name), saves)).result()
             except MegalfsError as error:
                 context.ui.warn(f"kept the stored versions of {escape_for_terminal(name)}: {error}")
                 continue

@@ -91,7 +91,7 @@ async def _lacking(
     node: PeerNode, keys: dict[HostPort, NodeKey], names: dict[str, str]
 ) -> dict[str, list[str]]:
     """An older node gives no answer, and lacks all owners. Nor does a mere tracker answer, but it has no clients."""
-    own = partial(tell_owners, node)
+    own = partial(tell_owners, lambda: node.hub_owners)
     replies = await Members.of(node.naming).ask_each(keys, OWNERS, Owners(), own)
     told = {each.key: set(map(str.lower, each.found.names)) for each in replies}
     trackers = {keys.get(endpoint_of(each)) for each in node.settings.trackers}

@@ -57,7 +57,7 @@ def _prune(context: Context) -> int:
 
     from megalfs.cli.checkpoints import ask_holders
     from megalfs.engine.protocol.revisions import split_revision
-    from megalfs.stored.holders import Holders
+    from megalfs.stored.holders import NameHolders
     from megalfs.stored.pruning import PRUNE_PATH, WantedPrune, prune
 
     args = context.args
@@ -71,7 +71,7 @@ def _prune(context: Context) -> int:
     _show_pruned(
         context,
         ask_holders(
-            context, PRUNE_PATH, to_builtins(wanted), lambda node: prune(Holders(node, name), wanted)
+            context, PRUNE_PATH, to_builtins(wanted), lambda node: prune(NameHolders(node, name), wanted)
         ),
     )
     return 0

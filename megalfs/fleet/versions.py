@@ -36,7 +36,7 @@ from megalfs.errors import MegalfsError
 from megalfs.fleet.inventory import INVENTORY_PATH, Inventory, cluster_inventory
 from megalfs.keep.copies import WHOLE, answer_whole, whole_copies
 from megalfs.stored.counting import Counted, counted, in_buckets, look_at
-from megalfs.stored.holders import Holders
+from megalfs.stored.holders import NameHolders
 from megalfs.stored.records import family_of, newest_records, parsed_records
 from megalfs.stored.saves import Saves
 
@@ -207,15 +207,15 @@ async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, 
     }
 
 
-async def _holders_of(node: PeerNode, name: str) -> Holders:
+async def _holders_of(node: PeerNode, name: str) -> NameHolders:
     """Outside a cluster, only this machine can have stored a name."""
     folder = Saves(node.store, node.settings).folder(name)
     if node.cluster.is_alone and not await for_asker(os.path.lexists, folder):
-        return Holders(node, name)
+        return NameHolders(node, name)
     return await look_at(node, name)
 
 
-def _add_stored(heard: _Heard, holders: Holders, name: str) -> dict[str, int | None]:
+def _add_stored(heard: _Heard, holders: NameHolders, name: str) -> dict[str, int | None]:
     """Adds the records that a history has dropped. Returns the step of each version in a bucket. Blocks."""
     archived, notes = in_buckets(holders), holders.notes.values()
     records = parsed_records((line for each in notes for line in each.records), name)
@@ -229,7 +229,7 @@ def _add_stored(heard: _Heard, holders: Holders, name: str) -> dict[str, int | N
     return {commit.oid: commit.step for commit, _ in archived}
 
 
-async def _add_labels(node: PeerNode, heard: _Heard, holders: Holders) -> None:
+async def _add_labels(node: PeerNode, heard: _Heard, holders: NameHolders) -> None:
     """A label may have been given long after its version. Only its remark tells it from a channel."""
 
     async def add(name: str, signed: SignedName) -> None:

@@ -21,10 +21,10 @@ from megalfs.engine.protocol.remarks import read_remark
 from megalfs.engine.store.name_history import remember_remarks
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.stored import messages
-from megalfs.stored.core.freeing import Run, own_fate
+from megalfs.stored.core.freeing import NameState, own_fate
 from megalfs.stored.equal_files import EqualFiles
-from megalfs.stored.fetching import Fetches
-from megalfs.stored.messages import PAGE_BYTES, Book, Done, Held, Save, Survey
+from megalfs.stored.fetching import SaveFetches
+from megalfs.stored.messages import PAGE_BYTES, Book, EmptyAnswer, HeldSave, Save, Survey
 from megalfs.stored.records import accepts, family_of, named_by, newest_records, revisions_of
 from megalfs.stored.saves import Saves
 from megalfs.syntax.hostport import HostPort
@@ -49,7 +49,7 @@ class HolderAnswers:
         self.saves = Saves(node.store, node.settings)
         self.tended_at: dict[str, float] = {}
         self.changes = 0
-        self._fetches = Fetches(node, self.saves)
+        self._fetches = SaveFetches(node, self.saves)
         self._changing = asyncio.Lock()  # a save is not freed while its note or its pin is stored
 
     def serve(self) -> None:
@@ -116,11 +116,11 @@ class HolderAnswers:
             survey.saves[save] = self.saves.state(wanted.name, save)
             size += len(msgspec.msgpack.encode(survey.saves[save]))
 
-    async def hold(self, _: Asker, wanted: messages.WantedHold) -> Held:
+    async def hold(self, _: Asker, wanted: messages.WantedHold) -> HeldSave:
         """Handles `checkpoint-hold`."""
         name, sources = parse_name(wanted.name), Sources(peers=tuple(map(HostPort.parse, wanted.peers)))
         if wanted.is_copy and wanted.save in (await for_asker(self.saves.book, name)).removed:
-            return Held(len(wanted.files), 0, "this version is pruned", NotFoundError.exit_code)
+            return HeldSave(len(wanted.files), 0, "this version is pruned", NotFoundError.exit_code)
         self.changes += 1
         return await self._fetches.hold(
             name,
@@ -132,7 +132,7 @@ class HolderAnswers:
             unchanged=set(wanted.unchanged),
         )
 
-    async def commit(self, asker: Asker, wanted: messages.WantedCommit) -> Done:
+    async def commit(self, asker: Asker, wanted: messages.WantedCommit) -> EmptyAnswer:
         """Handles `checkpoint-commit`. Any member may store a version, but only an accepted key moves the name."""
         note, has_moved = wanted.note, wanted.step == "follow"
         name, signer = parse_name(note.commit.name), note.signed.key
@@ -147,7 +147,7 @@ class HolderAnswers:
             await self._follow(asker, name, note.records, [note.remark], also)
         elif not is_here:
             raise NotFoundError(f"{host_name()} no longer has its files of this save")
-        return Done()
+        return EmptyAnswer()
 
     async def _follow(
         self,
@@ -189,7 +189,7 @@ class HolderAnswers:
         await for_asker(rulings.keep_owner, name, ruling)
         return frozenset() if ruling.rivals else ruling.keys
 
-    async def tidy(self, asker: Asker, wanted: messages.WantedTidy) -> Done:
+    async def tidy(self, asker: Asker, wanted: messages.WantedTidy) -> EmptyAnswer:
         """Handles `checkpoint-tidy`. The caller has decided, but this machine checks that against its own rule.
 
         Any member may pin, and may pass a mark on. One that could not move the name frees only what a mark names.
@@ -211,9 +211,9 @@ class HolderAnswers:
                     # A deleted file keeps its space while it is open, in its swarm or as the next save's base.
                     node.swarms.let_go_below(saves.folder(name, save), ())
                     node.swarms.close_lost()
-        return Done()
+        return EmptyAnswer()
 
-    def _take_book(self, book: Book) -> Run:
+    def _take_book(self, book: Book) -> NameState:
         """Stores a book, without the marks that this machine does not obey. Returns what it then knows of the name."""
         node, name = self._node, book.name
         is_obeyed = cache(lambda key: accepts(node.rulings, name, key))
@@ -221,7 +221,7 @@ class HolderAnswers:
             replace(book, removals=[each.line for each in book.marks if is_obeyed(each.key)])
         )
         records = newest_records(node.rulings, family_of(node.store, name))
-        return Run(
+        return NameState(
             named=named_by(records[name].record) if name in records else None,
             commits={},
             pins={each.save: each for each in book.pins},
@@ -230,7 +230,7 @@ class HolderAnswers:
         )
 
 
-def _with_save(run: Run, save: str, state: Save) -> Run:
+def _with_save(run: NameState, save: str, state: Save) -> NameState:
     commits = {}
     if state.note is not None:
         commits[save] = state.note.commit

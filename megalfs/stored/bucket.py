@@ -1,7 +1,7 @@
 """The milestones of a run in an S3 bucket. They need no key of the cluster that has saved them.
 
 PREFIX/<oid>                                  a file, or the list of a version's files
-PREFIX/checkpoints/<name>/<seq>-step-<step>   the version's `Commit` as JSON, which is written last
+PREFIX/checkpoints/<name>/<seq>-step-<step>   the version's `StoredCommit` as JSON, which is written last
 """
 # ruff: noqa: SLF001
 
@@ -19,10 +19,10 @@ from megalfs.engine.net.web.s3 import PART_BYTES_MIN, Bucket, _parts_of
 from megalfs.engine.protocol.statements import STATEMENT_BYTES_MAX, sign_statement
 from megalfs.errors import IntegrityError, MegalfsError, NotAuthorisedError, NotFoundError
 from megalfs.stored.copying import Copying, files_of
-from megalfs.stored.core.lineage import STEP, Commit, newest_of
-from megalfs.stored.fetching import LOST_S, Fetches
-from megalfs.stored.holders import Holders
-from megalfs.stored.messages import STATEMENT, File, Note
+from megalfs.stored.core.lineage import STEP, StoredCommit, newest_of
+from megalfs.stored.fetching import LOST_S, SaveFetches
+from megalfs.stored.holders import NameHolders
+from megalfs.stored.messages import STATEMENT, CommitNote, StoredFile
 from megalfs.stored.saves import Saves
 from megalfs.syntax.sources import Sources
 
@@ -40,14 +40,14 @@ class Milestones:
     def __init__(self, url: str, name: str) -> None:
         self._blobs, self._records, self._name = Bucket(url), Bucket(f"{url}/checkpoints/{name}"), name
 
-    def commits(self, revision: str) -> list[Commit]:
+    def commits(self, revision: str) -> list[StoredCommit]:
         """The newest version, and those that may be `revision`."""
         keys = self._keys()
         if revision.startswith(STEP):
             keys = [each for each in keys[:-1] if each.endswith(f"-{revision}")] + keys[-1:]
         return [self._commit(each) for each in (keys if revision else keys[-1:])]
 
-    def commit_of(self, save: str) -> Commit | None:
+    def commit_of(self, save: str) -> StoredCommit | None:
         """The version that a save has made. Its record follows the one that the save's id begins with."""
         base_seq = int(save.partition("-")[0])
         later = (self._commit(key) for key in self._keys() if key > f"{base_seq + 1:019}")
@@ -60,23 +60,23 @@ class Milestones:
             )
         return sorted(listed)
 
-    def _commit(self, key: str) -> Commit:
+    def _commit(self, key: str) -> StoredCommit:
         try:
-            commit = msgspec.json.decode(self._records._read(key, STATEMENT_BYTES_MAX), type=Commit)
+            commit = msgspec.json.decode(self._records._read(key, STATEMENT_BYTES_MAX), type=StoredCommit)
         except msgspec.MsgspecError as error:
             raise IntegrityError(
                 f"{self._records.url}/{key} is no record of a checkpoint: {error}"
             ) from error
         return msgspec.structs.replace(commit, name=self._name)
 
-    def tree(self, commit: Commit) -> Tree:
+    def tree(self, commit: StoredCommit) -> Tree:
         """The list of a version's files."""
         content = self._blobs._read(commit.oid, TREE_BYTES_MAX)
         if hashlib.sha256(content).hexdigest() != commit.oid:
             raise IntegrityError(f"{self._blobs.url}/{commit.oid} is damaged")
         return Tree.decode(content)
 
-    def download(self, errands: Errands, commit: Commit, wanted: Iterable[File]) -> None:
+    def download(self, errands: Errands, commit: StoredCommit, wanted: Iterable[StoredFile]) -> None:
         """Brings files to this machine, with the job's own login. The ranks of one machine take turns."""
         node = errands.node
         saves = Saves(node.store, node.settings)
@@ -84,7 +84,7 @@ class Milestones:
             here = set(saves.files(commit.name, commit.save))
             files = [each for each in wanted if each.name not in here]
             sources = Sources(origins=(self._blobs.url,))
-            errands.start(Fetches(node, saves).bring(commit.name, commit.save, files, sources)).result()
+            errands.start(SaveFetches(node, saves).bring(commit.name, commit.save, files, sources)).result()
 
     def bring_back(self, errands: Errands, oid: str, step: int | None, record: bytes) -> None:
         """Stores a milestone in the cluster again, through this machine's node. A pin or the name must keep it."""
@@ -92,10 +92,10 @@ class Milestones:
         if (commit := newest_of(each for each in commits if each.oid == oid)) is None:
             raise NotFoundError(f"{self._blobs.url} no longer has the version {oid[:12]} of '{self._name}'")
         node, files = errands.node, files_of(Oid.parse(oid), commit.tree_size, self.tree(commit).entries)
-        note = Note(sign_statement(node.key, STATEMENT, commit).line, [record], [])
+        note = CommitNote(sign_statement(node.key, STATEMENT, commit).line, [record], [])
 
         async def secure() -> None:
-            holders = Holders(node, commit.name).of_one(commit.save, files.values(), node.key.public)
+            holders = NameHolders(node, commit.name).of_one(commit.save, files.values(), node.key.public)
             await holders.find()
             await Copying(holders, commit.save, commit.copies).secure_some(files, wait_s=LOST_S)
             await holders.tell(holders.machines, "follow", note)
@@ -131,7 +131,7 @@ class Milestones:
             return False
         return bool(head.get("ContentLength") == size and head["LastModified"].timestamp() >= since_s)
 
-    def put_version(self, commit: Commit, tree: Tree) -> None:
+    def put_version(self, commit: StoredCommit, tree: Tree) -> None:
         """Makes a version visible, after all its files."""
         self._blobs.write(commit.oid, tree.encode())
         self._records.write(f"{commit.seq:019}-{STEP}{commit.step}", msgspec.json.encode(commit))

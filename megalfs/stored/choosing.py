@@ -12,10 +12,17 @@ from megalfs.engine.swarm.asking import ask_all
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError, UsageError
 from megalfs.stored.bucket import Milestones
 from megalfs.stored.copying import files_of, tree_of, waiting
-from megalfs.stored.core.lineage import STEP, Commit, Named, last_checkpoint, named_commit, versions_meant
+from megalfs.stored.core.lineage import (
+    STEP,
+    Named,
+    StoredCommit,
+    last_checkpoint,
+    named_commit,
+    versions_meant,
+)
 from megalfs.stored.core.placing import lost_files
-from megalfs.stored.holders import SOURCES_MAX, Holders, shown
-from megalfs.stored.messages import TREE, File, Note, flat_name
+from megalfs.stored.holders import SOURCES_MAX, NameHolders, shown
+from megalfs.stored.messages import TREE, CommitNote, StoredFile, flat_name
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.sources import endpoint_of
 
@@ -53,8 +60,8 @@ class Chosen(Struct, frozen=True, kw_only=True):
         is_best_lost: that one is gone. `commit` then names none, so that the job's saves do not either.
     """
 
-    commit: Commit
-    note: Note | None
+    commit: StoredCommit
+    note: CommitNote | None
     entries: dict[str, TreeEntry]
     sources: dict[str, list[str]]
     seen: Named | None
@@ -62,15 +69,15 @@ class Chosen(Struct, frozen=True, kw_only=True):
     best: Chosen | None = None
     is_best_lost: bool = False
 
-    def file(self, path: str) -> File:
+    def file(self, path: str) -> StoredFile:
         """A path's file, as holders know it."""
-        return File(flat_name(path), self.entries[path].oid.raw, self.entries[path].size)
+        return StoredFile(flat_name(path), self.entries[path].oid.raw, self.entries[path].size)
 
 
 class Choice:
     """One job's choice. Methods raise MegalfsError."""
 
-    def __init__(self, holders: Holders, wish: Wish, own: HostPort) -> None:
+    def __init__(self, holders: NameHolders, wish: Wish, own: HostPort) -> None:
         """
         Args:
             own: the node of this root.
@@ -100,7 +107,7 @@ class Choice:
                 raise
         return replace(chosen, commit=replace(chosen.commit, best=None), is_best_lost=True)
 
-    async def _best_of(self, commit: Commit) -> Chosen:
+    async def _best_of(self, commit: StoredCommit) -> Chosen:
         assert commit.best is not None
         await self._holders.look()
         if best := (await self._holders.look_at_all()).commits.get(commit.best):
@@ -161,8 +168,8 @@ class Choice:
         return found if isinstance(found, Chosen) else None
 
     def _candidates(
-        self, named: Named | None, commits: Sequence[Commit], *, falls_back: bool
-    ) -> list[Commit]:
+        self, named: Named | None, commits: Sequence[StoredCommit], *, falls_back: bool
+    ) -> list[StoredCommit]:
         """The wanted version, and then those that may stand in for it."""
         name, revision = self._wish.name, self._wish.version
         current = (
@@ -182,7 +189,7 @@ class Choice:
             line = [each for each in commits if current.descends_from(each)]
         return sorted(line, key=lambda each: each.order, reverse=True)
 
-    async def _be_current(self, commit: Commit) -> None:
+    async def _be_current(self, commit: StoredCommit) -> None:
         """Without a tracker, raises TemporaryError if a newer version may be out of this machine's reach."""
         holders, node = self._holders, self._holders.node
         trackers = list(map(endpoint_of, node.settings.trackers))
@@ -227,7 +234,7 @@ class Choice:
                 hint="megalfs doctor shows which; a longer wait= outlasts the restart of a tracker",
             )
 
-    async def _in_cluster(self, commit: Commit, *, skipped: list[str]) -> Chosen | list[str]:
+    async def _in_cluster(self, commit: StoredCommit, *, skipped: list[str]) -> Chosen | list[str]:
         """The version, or the files that no machine has."""
         holders = self._holders
         machines = holders.of_save(commit.save)
@@ -238,7 +245,9 @@ class Choice:
             return [each.path for each in tree.entries if flat_name(each.path) in lost]
         return self._chosen(commit, holders.notes[commit.save], tree, skipped)
 
-    def _chosen(self, commit: Commit, note: Note | None, tree: Tree, skipped: list[str]) -> Chosen:
+    def _chosen(
+        self, commit: StoredCommit, note: CommitNote | None, tree: Tree, skipped: list[str]
+    ) -> Chosen:
         named, having = self._holders.run.named, dict[str, list[str]]()
         if named is None and not self._wish.version:
             named = Named(commit.seq, commit.oid)
@@ -255,7 +264,9 @@ class Choice:
         )
 
 
-def version_meant(name: str, revision: str, current: Commit | None, commits: Sequence[Commit]) -> Commit:
+def version_meant(
+    name: str, revision: str, current: StoredCommit | None, commits: Sequence[StoredCommit]
+) -> StoredCommit:
     """The one version that a revision stands for. Raises NotFoundError or UsageError."""
     found, hint = versions_meant(revision, current, commits), f"megalfs versions {name}"
     if not found and (other := next((each for each in commits if f"{STEP}{each.step}" == revision), None)):

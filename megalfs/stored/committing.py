@@ -29,11 +29,19 @@ from megalfs.engine.store.naming import store_signed
 from megalfs.errors import MegalfsError, PolicyError, TemporaryError
 from megalfs.stored.bucket import Milestones
 from megalfs.stored.copying import Copying, files_of, waiting
-from megalfs.stored.core.lineage import VERSIONS_MAX, Commit, Named, Succession, Turn, save_id, succession
+from megalfs.stored.core.lineage import (
+    VERSIONS_MAX,
+    Named,
+    StoredCommit,
+    Succession,
+    Turn,
+    save_id,
+    succession,
+)
 from megalfs.stored.core.placing import SPARES, copies_of, place
 from megalfs.stored.equal_files import EqualFiles
-from megalfs.stored.holders import Holders
-from megalfs.stored.messages import STATEMENT, TREE, File, Note, WantedHold, flat_name
+from megalfs.stored.holders import NameHolders
+from megalfs.stored.messages import STATEMENT, TREE, CommitNote, StoredFile, WantedHold, flat_name
 from megalfs.stored.saves import Saves
 from megalfs.stored.tidying import tidy
 from megalfs.syntax.hostport import HostPort
@@ -59,7 +67,7 @@ class Terms(Struct, frozen=True, kw_only=True):
 
 
 class About(Struct, frozen=True):
-    """What the user has said of one version; see `Commit`."""
+    """What the user has said of one version; see `StoredCommit`."""
 
     step: int | None
     message: str
@@ -68,7 +76,7 @@ class About(Struct, frozen=True):
     is_best: bool = False
 
 
-class Share(Struct, frozen=True):
+class RankShare(Struct, frozen=True):
     """Tells one rank where its files are, and which machines copy them."""
 
     rank: int
@@ -85,13 +93,13 @@ class Intent(Struct, frozen=True):
     about: About
     job: Sequence[tuple[str, str]]
 
-    def holders(self, node: PeerNode) -> Holders:
+    def holders(self, node: PeerNode) -> NameHolders:
         """The run's machines, with those of the job."""
-        return Holders(node, self.terms.name, job=(address for _, address in self.job))
+        return NameHolders(node, self.terms.name, job=(address for _, address in self.job))
 
 
 async def check(
-    holders: Holders,
+    holders: NameHolders,
     terms: Terms,
     turn: Turn,
     about: About,
@@ -123,7 +131,7 @@ async def check(
     return found
 
 
-async def begin(node: PeerNode, intent: Intent) -> list[Share]:
+async def begin(node: PeerNode, intent: Intent) -> list[RankShare]:
     """Frees the run's killed saves, and gives each rank its share.
 
     Raises:
@@ -164,7 +172,7 @@ async def begin(node: PeerNode, intent: Intent) -> list[Share]:
             takers.setdefault(rank, []).append(HostPort.parse(holders.machines[key].address))
     save = save_id(holders.run.named.seq if holders.run.named else 0, secrets.token_hex(4))
     return [
-        Share(
+        RankShare(
             at,
             save,
             holders.machines[key].address if key in holders.machines else address,
@@ -174,33 +182,36 @@ async def begin(node: PeerNode, intent: Intent) -> list[Share]:
     ]
 
 
-async def make_room(holders: Holders) -> None:
+async def make_room(holders: NameHolders) -> None:
     """Frees the run's killed saves."""
     await holders.look()
     await tidy(holders, frees_killed=True)
 
 
-async def add_file(node: PeerNode, name: str, share: Share, path: str, *, is_early: bool) -> TreeEntry:
+async def add_file(node: PeerNode, name: str, share: RankShare, path: str, *, is_early: bool) -> TreeEntry:
     """Publishes a file that is written and synced. If `is_early`, its holders begin to fetch it."""
     file = await _add(node, name, share, flat_name(path), is_early=is_early)
     return TreeEntry(path, False, Oid(file.oid), file.size)
 
 
-async def _add(node: PeerNode, name: str, share: Share, file_name: str, *, is_early: bool) -> File:
+async def _add(node: PeerNode, name: str, share: RankShare, file_name: str, *, is_early: bool) -> StoredFile:
     saves = Saves(node.store, node.settings)
     path = saves.folder(name, share.save) / file_name
     published = await asyncio.to_thread(publish, node.store, path, is_signed=True, profile=PROFILE)
-    file = File(file_name, published.oid.raw, published.size)
+    file = StoredFile(file_name, published.oid.raw, published.size)
     await asyncio.to_thread(EqualFiles(node.store, saves).share, path.parent, [file])
     if (
         is_early and file.size > BULK_BYTES_MAX
     ):  # `commit` repeats a request that fails, and sends small files together
-        holders, wanted = Holders(node, name), WantedHold(name, share.save, [file], [share.source], wait_s=0)
+        holders, wanted = (
+            NameHolders(node, name),
+            WantedHold(name, share.save, [file], [share.source], wait_s=0),
+        )
         await asyncio.gather(*(holders.hold(each, wanted) for each in share.holders))
     return file
 
 
-async def commit(node: PeerNode, intent: Intent, share: Share, entries: list[TreeEntry]) -> Commit:
+async def commit(node: PeerNode, intent: Intent, share: RankShare, entries: list[TreeEntry]) -> StoredCommit:
     """Makes the files of all ranks the name's next version.
 
     Raises:
@@ -268,9 +279,9 @@ def _note(
     records: Sequence[SignedName],
     entries: Sequence[TreeEntry],
     peers: Sequence[str],
-) -> Note:
+) -> CommitNote:
     record, about, turn = records[0].record, intent.about, intent.turn
-    content = Commit(
+    content = StoredCommit(
         name=record.name, save=save, oid=str(record.oid), seq=record.seq, tree_size=record.size, files=len(entries) + 1,
         size=sum(each.size for each in entries), copies=intent.terms.copies, by=host_name()[:255],
         step=about.step, path=about.path, is_milestone=about.is_milestone, job=turn.job, branch=turn.branch,
@@ -279,4 +290,4 @@ def _note(
     )  # fmt: skip
     remark = sign_remark(key, records[-1], by=host_name(), message=about.message, step=about.step)
     line = sign_statement(key, STATEMENT, content).line
-    return Note(line, [each.encode() for each in records], sorted(peers)[:SPARES], remark.line)
+    return CommitNote(line, [each.encode() for each in records], sorted(peers)[:SPARES], remark.line)

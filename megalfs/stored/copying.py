@@ -11,10 +11,10 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.sizes import size_text
 from megalfs.engine.net.retries import FIRST_PAUSE_S, Patience, Retries
 from megalfs.errors import MegalfsError, NotFoundError, SpaceError, TemporaryError, error_class
-from megalfs.stored.core.lineage import Commit
-from megalfs.stored.core.placing import SPARES, Holder, copies_of, lost_files, place, wants_more
-from megalfs.stored.holders import SHOWN_MAX, SOURCES_MAX, Holders, Machine, shown
-from megalfs.stored.messages import TREE, File, WantedHold, flat_name
+from megalfs.stored.core.lineage import StoredCommit
+from megalfs.stored.core.placing import SPARES, SaveHolder, copies_of, lost_files, place, wants_more
+from megalfs.stored.holders import SHOWN_MAX, SOURCES_MAX, NameHolders, SurveyedMachine, shown
+from megalfs.stored.messages import TREE, StoredFile, WantedHold, flat_name
 from megalfs.stored.reading import verified_bytes
 from megalfs.syntax.hostport import HostPort
 
@@ -36,14 +36,14 @@ def waiting(wait_s: float) -> Retries:
     return Retries(Patience(wait_s, pause_s_max=FIRST_PAUSE_S))
 
 
-def files_of(oid: Oid, size: int, entries: Iterable[TreeEntry]) -> dict[str, File]:
+def files_of(oid: Oid, size: int, entries: Iterable[TreeEntry]) -> dict[str, StoredFile]:
     """The files of a version by their flat names, with the list that has this oid and size."""
-    files = (File(flat_name(each.path), each.oid.raw, each.size) for each in entries)
-    return {each.name: each for each in (File(TREE, oid.raw, size), *files)}
+    files = (StoredFile(flat_name(each.path), each.oid.raw, each.size) for each in entries)
+    return {each.name: each for each in (StoredFile(TREE, oid.raw, size), *files)}
 
 
 async def bring(
-    holders: Holders,
+    holders: NameHolders,
     endpoint: HostPort,
     wanted: WantedHold,
     *,
@@ -66,12 +66,12 @@ async def bring(
         await retries.wait_async(error(f"cannot fetch {shown(each.name for each in wanted.files)}: {why}"))
 
 
-async def tree_of(holders: Holders, commit: Commit, own: HostPort, *, wait_s: float) -> Tree:
+async def tree_of(holders: NameHolders, commit: StoredCommit, own: HostPort, *, wait_s: float) -> Tree:
     """The list of a version's files. The node at `own`, which has this root, fetches it if need be."""
     oid, store = Oid.parse(commit.oid), holders.node.store
     with suppress(MegalfsError):  # this root lacks it
         return Tree.decode(await asyncio.to_thread(verified_bytes, store, oid))
-    sources, listing = holders.sources_of(commit.save, [TREE]), File(TREE, oid.raw, commit.tree_size)
+    sources, listing = holders.sources_of(commit.save, [TREE]), StoredFile(TREE, oid.raw, commit.tree_size)
     await bring(holders, own, WantedHold(commit.name, commit.save, [listing], sources), wait_s=wait_s)
     return Tree.decode(await asyncio.to_thread(verified_bytes, store, oid))
 
@@ -81,7 +81,7 @@ class Copying:
 
     def __init__(
         self,
-        holders: Holders,
+        holders: NameHolders,
         save: str,
         copies: int,
         *,
@@ -98,7 +98,7 @@ class Copying:
         """Gives a machine no files."""
         self._spared.add(key)
 
-    def takers(self, *, with_coming: bool = False) -> list[Holder]:
+    def takers(self, *, with_coming: bool = False) -> list[SaveHolder]:
         """The machines."""
         return [
             replace(each, takes=False) if each.key in self._failed or each.key in self._spared else each
@@ -111,13 +111,13 @@ class Copying:
         while wants_more(self.takers(), self._copies, asked) and await self._holders.widen(SPARES):
             asked += SPARES
 
-    async def copy(self, files: Mapping[str, File]) -> int | None:
+    async def copy(self, files: Mapping[str, StoredFile]) -> int | None:
         """One round of copying. Returns a number that changes with any progress, or None if no machine has work."""
         holders, save = self._holders, self._save
         sizes = {name: each.size for name, each in files.items()}
         wanted = place(sizes, self.takers(with_coming=True), self._copies, from_outside=self._from_outside)
 
-        async def ask(key: str, machine: Machine) -> int | None:
+        async def ask(key: str, machine: SurveyedMachine) -> int | None:
             names = [*wanted.get(key, ()), *files.keys() & machine.save(save).coming]
             if not names:
                 return None
@@ -137,7 +137,7 @@ class Copying:
         working = [each for each in answers if each is not None]
         return sum(working) if working else None
 
-    async def secure(self, files: Mapping[str, File], *, wait_s: float) -> None:
+    async def secure(self, files: Mapping[str, StoredFile], *, wait_s: float) -> None:
         """Returns when every file is on enough machines. Fails after `wait_s` without progress."""
         holders, retries, last = self._holders, waiting(wait_s), None
         while True:
@@ -154,7 +154,7 @@ class Copying:
                     await holders.widen()
             await holders.look_again()
 
-    async def secure_some(self, files: Mapping[str, File], *, wait_s: float) -> int:
+    async def secure_some(self, files: Mapping[str, StoredFile], *, wait_s: float) -> int:
         """As `secure`, but one copy is enough if no more machines answer, have room or make progress.
 
         Returns the copies. Raises LostFilesError if no machine sends some file.
@@ -193,7 +193,7 @@ class Copying:
             hint=f"free space in their keep_dir, raise keep_quota, or: megalfs prune {self._holders.name} --keep N",
         )
 
-    def _obstacle(self, files: Mapping[str, File], wait_s: float, *, is_stuck: bool) -> MegalfsError:
+    def _obstacle(self, files: Mapping[str, StoredFile], wait_s: float, *, is_stuck: bool) -> MegalfsError:
         if lost := lost_files(files, self.takers()):
             return TemporaryError(f"no machine that answers has {shown(lost)}")
         if is_stuck and not self.too_few():

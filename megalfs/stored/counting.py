@@ -13,9 +13,9 @@ from megalfs.engine.protocol.revisions import step_of
 from megalfs.engine.store.naming import known_records
 from megalfs.errors import PolicyError
 from megalfs.stored.core.freeing import RIVAL, fates
-from megalfs.stored.core.lineage import Commit, last_checkpoint, named_commit, overtaken, versions_meant
+from megalfs.stored.core.lineage import StoredCommit, last_checkpoint, named_commit, overtaken, versions_meant
 from megalfs.stored.core.placing import copies_of
-from megalfs.stored.holders import Holders
+from megalfs.stored.holders import NameHolders
 from megalfs.stored.records import parsed_records
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Counted(Struct, frozen=True, kw_only=True):
     Attributes:
         copies: the machines that have its rarest file.
         asked, wanted: the `copies` of its save; the same, but 1 for an upload in a cluster of one machine.
-        upload, channel: as in `Commit`.
+        upload, channel: as in `StoredCommit`.
         best: its trainer holds it to be the best.
         raced: an upload has replaced it that had not seen it.
         machines: those that have any of its files.
@@ -71,13 +71,13 @@ class Counted(Struct, frozen=True, kw_only=True):
     cramped: list[str]
 
 
-def counted(holders: Holders) -> list[Counted]:
+def counted(holders: NameHolders) -> list[Counted]:
     """The versions that the last `look` has found, newest first."""
     run, machines = holders.run, holders.machines.values()
     current, found, raced = run.current, fates(run, run.commits), overtaken(run.commits.values())
     is_one_machine = holders.is_one_machine
 
-    def count(commit: Commit) -> Counted:
+    def count(commit: StoredCommit) -> Counted:
         save = commit.save
         cramped = (
             [] if commit.is_upload else [each.name for each in machines if each.save(save).size > each.room]
@@ -97,18 +97,18 @@ def counted(holders: Holders) -> list[Counted]:
     return [count(each) for each in sorted(run.commits.values(), key=lambda each: each.order, reverse=True)]
 
 
-async def look_at(node: PeerNode, name: str) -> Holders:
+async def look_at(node: PeerNode, name: str) -> NameHolders:
     """Asks all members about a name. One that this machine does not follow has no versions."""
-    holders = Holders(node, name)
+    holders = NameHolders(node, name)
     try:
         await holders.look()
         await holders.look_at_all()
     except PolicyError:
-        return Holders(node, name)
+        return NameHolders(node, name)
     return holders
 
 
-def in_buckets(holders: Holders) -> list[tuple[Commit, SignedName]]:
+def in_buckets(holders: NameHolders) -> list[tuple[StoredCommit, SignedName]]:
     """The milestones that only a bucket has. Their commits have no more than a revision needs. Blocks."""
     pins = [each for each in holders.run.pins.values() if each.bucket and each.save not in holders.notes]
     if not pins:
@@ -122,7 +122,7 @@ def in_buckets(holders: Holders) -> list[tuple[Commit, SignedName]]:
     found = []
     for pin in pins:
         if (signed := by_oid.get(pin.oid)) is not None:
-            commit = Commit(
+            commit = StoredCommit(
                 name=holders.name, save=pin.save, oid=pin.oid, seq=signed.record.seq, tree_size=signed.record.size,
                 files=1, size=0, copies=1, step=pin.step, branch=pin.branch,
             )  # fmt: skip
@@ -153,7 +153,7 @@ async def step_meant(node: PeerNode, _: Asker, wanted: WantedStep) -> Step:
 
 async def all_counted(node: PeerNode, wanted: Collection[str]) -> dict[str, Any]:
     """The stored versions of some names of the cluster, or of all, as a JSON object."""
-    holders = Holders(node, "")
+    holders = NameHolders(node, "")
     await holders.find()
     await holders.widen()
     names = {name for each in holders.machines.values() for name in each.survey.names}

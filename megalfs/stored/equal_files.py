@@ -20,7 +20,7 @@ from megalfs.engine.writing.link_file import hard_link
 if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.store.reasons import Reasons
-    from megalfs.stored.messages import File
+    from megalfs.stored.messages import StoredFile
     from megalfs.stored.saves import Saves
 
 
@@ -35,7 +35,7 @@ class EqualFiles:
         """Those of some blobs that a save has whole."""
         return [each for each in oids if self.place_of(Oid(each)) is not None]
 
-    def new_bytes(self, files: Iterable[File]) -> int:
+    def new_bytes(self, files: Iterable[StoredFile]) -> int:
         """The room that some files would take."""
         sizes = {each.oid: each.size for each in files}
         return sum(sizes.values()) - sum(sizes[each] for each in self.among(sizes))
@@ -48,7 +48,7 @@ class EqualFiles:
                 return place
         return None
 
-    def link(self, folder: Path, files: Sequence[File]) -> set[str]:
+    def link(self, folder: Path, files: Sequence[StoredFile]) -> set[str]:
         """Gives a save those files that this machine has for another version, unread. Returns their names."""
         linked = set()
         for some in batches(files, lambda file: Oid(file.oid)):
@@ -61,7 +61,7 @@ class EqualFiles:
             _sync([folder])
         return linked
 
-    def share(self, folder: Path, files: Sequence[File]) -> None:
+    def share(self, folder: Path, files: Sequence[StoredFile]) -> None:
         """Replaces new, recorded files by links to equal ones. If those are damaged, the new ones replace them."""
         index, has_linked = self._store.index, False
         for file in files:
@@ -84,7 +84,7 @@ class EqualFiles:
                 break
         return None
 
-    def mend(self, folder: Path, files: Sequence[File]) -> None:
+    def mend(self, folder: Path, files: Sequence[StoredFile]) -> None:
         """Replaces the damaged files of all saves that should be equal to some sound ones."""
         sound, mended = {Oid(each.oid): folder / each.name for each in files}, set()
         for oid, place in self._store.index.places_of(sound):

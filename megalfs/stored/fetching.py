@@ -19,7 +19,7 @@ from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.options import PullOptions
 from megalfs.errors import MegalfsError, SpaceError
 from megalfs.stored.equal_files import EqualFiles
-from megalfs.stored.messages import TREE, File, Held
+from megalfs.stored.messages import TREE, HeldSave, StoredFile
 from megalfs.stored.reading import verified_bytes
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class _Batch(Struct, eq=False):
         return self.task.result() if self.task.done() and not self.task.cancelled() else None
 
 
-class Fetches:
+class SaveFetches:
     """Use it on the event loop."""
 
     def __init__(self, node: PeerNode, saves: Saves) -> None:
@@ -61,13 +61,13 @@ class Fetches:
         self,
         name: str,
         save: str,
-        files: Sequence[File],
+        files: Sequence[StoredFile],
         sources: Sources,
         *,
         wait_s: float,
         is_copy: bool,
         unchanged: Collection[str] = (),
-    ) -> Held:
+    ) -> HeldSave:
         """Begins the fetches that are not running, and waits. A failure is told once, and the next call tries again."""
         names, here = {each.name for each in files}, set(await for_asker(self._saves.files, name, save))
         fetches = self._fetches.setdefault((name, save), {})
@@ -78,7 +78,7 @@ class Fetches:
         if own := {fetches[each].task for each in names & fetches.keys()}:
             await asyncio.wait(own, timeout=wait_s)
         lacking = names.difference(await for_asker(self._saves.files, name, save))
-        held = Held(len(lacking), sum(each.pulls.tally().bytes_fetched for each in set(fetches.values())))
+        held = HeldSave(len(lacking), sum(each.pulls.tally().bytes_fetched for each in set(fetches.values())))
         for each in lacking & fetches.keys():
             if (error := fetches[each].error) is not None:
                 held.error, held.code = error.line[:1000], error.exit_code
@@ -87,7 +87,7 @@ class Fetches:
             self._fetches.pop((name, save), None)
         return held
 
-    async def bring(self, name: str, save: str, files: Sequence[File], sources: Sources) -> None:
+    async def bring(self, name: str, save: str, files: Sequence[StoredFile], sources: Sources) -> None:
         """Fetches files for this process, and raises the first error."""
         try:
             for each in [self._fetch(name, save, some, sources, is_copy=False) for some in _batches(files)]:
@@ -100,7 +100,7 @@ class Fetches:
         self,
         name: str,
         save: str,
-        files: Sequence[File],
+        files: Sequence[StoredFile],
         sources: Sources,
         *,
         is_copy: bool,
@@ -147,8 +147,8 @@ class Fetches:
             raise SpaceError(f"only {size_text(left)} are left of keep_quota")
 
     def _take_from_disk(
-        self, name: str, save: str, files: Sequence[File], unchanged: Collection[str]
-    ) -> list[File]:
+        self, name: str, save: str, files: Sequence[StoredFile], unchanged: Collection[str]
+    ) -> list[StoredFile]:
         """Makes the save's folder, and fills in what needs no pull. Returns the other files. Blocks."""
         store, folder = self._node.store, self._saves.create(name, save)
         linked = self._equal.link(folder, [each for each in files if each.name in unchanged])
@@ -171,7 +171,7 @@ class Fetches:
         await self._tasks.close()
 
 
-def _batches(files: Sequence[File]) -> list[list[File]]:
+def _batches(files: Sequence[StoredFile]) -> list[list[StoredFile]]:
     """Small files travel together. A pull of several refuses a name that begins with a dot."""
     small, alone = [], []
     for each in files:

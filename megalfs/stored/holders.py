@@ -20,10 +20,20 @@ from megalfs.engine.protocol.remote_calls import RemoteCall
 from megalfs.engine.protocol.revisions import chooses_version
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError, UsageError
 from megalfs.stored import messages
-from megalfs.stored.core.freeing import Run
-from megalfs.stored.core.lineage import Commit, Named, last_checkpoint
-from megalfs.stored.core.placing import Holder
-from megalfs.stored.messages import Book, File, Held, Note, Save, Survey, WantedHold, WantedSurvey, WantedTidy
+from megalfs.stored.core.freeing import NameState
+from megalfs.stored.core.lineage import Named, StoredCommit, last_checkpoint
+from megalfs.stored.core.placing import SaveHolder
+from megalfs.stored.messages import (
+    Book,
+    CommitNote,
+    HeldSave,
+    Save,
+    StoredFile,
+    Survey,
+    WantedHold,
+    WantedSurvey,
+    WantedTidy,
+)
 from megalfs.stored.records import accepts, family_of, named_by, newest_records, parsed_records, revisions_of
 from megalfs.stored.saves import Saves
 from megalfs.syntax.hostport import HostPort
@@ -37,7 +47,7 @@ SOURCES_MAX = 32  # that one machine is told for its files
 SHOWN_MAX = 8
 
 
-class Machine(Struct, frozen=True):
+class SurveyedMachine(Struct, frozen=True):
     """A member that has answered. `endpoint` is how this node reaches it."""
 
     endpoint: HostPort
@@ -68,7 +78,7 @@ class Machine(Struct, frozen=True):
         return self.survey.saves.get(save) or Save()
 
 
-class Holders:
+class NameHolders:
     """The members, as they last answered about one name. Methods raise MegalfsError.
 
     Attributes:
@@ -86,27 +96,27 @@ class Holders:
             is_round: as in `WantedSurvey`.
         """
         self.node, self.name = node, name
-        self.machines: dict[str, Machine] = {}
-        self.run, self.notes = Run(named=None, commits={}), dict[str, Note]()
+        self.machines: dict[str, SurveyedMachine] = {}
+        self.run, self.notes = NameState(named=None, commits={}), dict[str, CommitNote]()
         self.book, self.records = Book(name), dict[str, SignedName]()
         self.absence: MegalfsError | None = None
         self.outdated: dict[str, bool] = {}
         self._saves = Saves(node.store, node.settings)
         self._question = WantedSurvey(name, is_round=is_round, start="")
-        self._files: Collection[File] = ()
+        self._files: Collection[StoredFile] = ()
         self._job = set(endpoints_of(job))
         self._preferred: set[str] = set()
         self._asked: set[HostPort] = set()
         self._listed: list[HostPort] | None = None
         self._own_book = Book(name)
 
-    def of_one(self, save: str, files: Collection[File], signer: NodeKey) -> Holders:
+    def of_one(self, save: str, files: Collection[StoredFile], signer: NodeKey) -> NameHolders:
         """The same machines, to be asked only about one save. Call `find` or `look_again` next, and never `look`.
 
         Args:
             signer: whose versions a machine must accept, if it takes copies.
         """
-        one = Holders(self.node, self.name)
+        one = NameHolders(self.node, self.name)
         one.machines, one._asked, one._listed = dict(self.machines), set(self._asked), self._listed
         one._own_book, one._files = self._own_book, files
         one._question = replace(
@@ -155,7 +165,7 @@ class Holders:
     def _books(self) -> list[Book]:
         return [self._own_book, *(each.survey.book for each in self.machines.values() if each.survey.book)]
 
-    async def look(self) -> Run:
+    async def look(self) -> NameState:
         """Asks the machines, and looks the name up. It asks all members if none has the name's version."""
         await self.find()
         named = await self._named()
@@ -164,13 +174,13 @@ class Holders:
             await self._conclude(named)
         return self.run
 
-    async def look_at_all(self) -> Run:
+    async def look_at_all(self) -> NameState:
         """Adds the answers of all other members to the last `look`."""
         await self.widen()
         await self._conclude(self.run.named)
         return self.run
 
-    async def look_again(self, *, going: Sequence[str] = ()) -> Run:
+    async def look_again(self, *, going: Sequence[str] = ()) -> NameState:
         """Asks the known machines again, but not for the name. One that does not answer is left out.
 
         Args:
@@ -242,7 +252,7 @@ class Holders:
         known = self.machines.get(str(reply.key))
         # A root's tracker has its node's key.
         if known is None or (survey.is_lasting and not known.survey.is_lasting):
-            self.machines[str(reply.key)] = Machine(reply.endpoint, survey)
+            self.machines[str(reply.key)] = SurveyedMachine(reply.endpoint, survey)
 
     async def _named(self) -> Named | None:
         """The name's record, as a pull finds it."""
@@ -279,7 +289,7 @@ class Holders:
             self._accepted, [state.staged for _, state in states], with_own=False
         )
 
-        def has_committed(commit: Commit) -> bool:
+        def has_committed(commit: StoredCommit) -> bool:
             return commit.is_upload or (
                 named is not None and (commit.seq, commit.oid) == (named.seq, named.oid)
             )
@@ -290,7 +300,7 @@ class Holders:
         last = last_checkpoint(each.commit for each in self.notes.values())
         if last is not None and (named is None or (last.seq, last.oid) > (named.seq, named.oid)):
             named = Named(last.seq, last.oid)
-        self.run = Run(
+        self.run = NameState(
             named=named,
             commits={save: each.commit for save, each in self.notes.items()},
             pins={each.save: each for each in self.book.pins},
@@ -306,7 +316,7 @@ class Holders:
         heard = parsed_records(lines, self.name)
         return newest_records(self.node.rulings, [*heard, *family_of(self.node.store, self.name)])
 
-    def _accepted(self, notes: list[Note | None], *, with_own: bool) -> list[Note]:
+    def _accepted(self, notes: list[CommitNote | None], *, with_own: bool) -> list[CommitNote]:
         """An upload's note counts under any key, since it chooses no version. So it outlasts a change of the owner."""
         is_accepted, found = cache(partial(accepts, self.node.rulings, self.name)), []
         if with_own and str(self.node.key.public) not in self.machines:
@@ -318,12 +328,12 @@ class Holders:
                     found.append(note)
         return found
 
-    def of_save(self, save: str, *, with_coming: bool = False) -> list[Holder]:
+    def of_save(self, save: str, *, with_coming: bool = False) -> list[SaveHolder]:
         """The machines, as the rules of placing see them."""
 
-        def holder(key: str, machine: Machine) -> Holder:
+        def holder(key: str, machine: SurveyedMachine) -> SaveHolder:
             survey, state, equal = machine.survey, machine.save(save), set(machine.survey.equal)
-            return Holder(
+            return SaveHolder(
                 key=key,
                 host=survey.host or survey.boot or key,
                 rack=survey.rack,
@@ -341,25 +351,25 @@ class Holders:
         having = (each for each in self.machines.values() if not set(each.save(save).files).isdisjoint(files))
         return [each.address for each in having][:SOURCES_MAX]
 
-    def with_equal(self, file: File) -> list[str]:
+    def with_equal(self, file: StoredFile) -> list[str]:
         """The addresses of the machines that have one of the files of `of_one`, for any version."""
         return [each.address for each in self.machines.values() if file.oid in each.survey.equal][
             :SOURCES_MAX
         ]
 
-    async def hold(self, endpoint: HostPort, wanted: WantedHold) -> Held:
+    async def hold(self, endpoint: HostPort, wanted: WantedHold) -> HeldSave:
         """Asks one machine to fetch files. A machine that does not answer counts as an error."""
         replies = await self._ask([endpoint], messages.HOLD, wanted)
-        silence = Held(len(wanted.files), 0, f"{endpoint} does not answer", TemporaryError.exit_code)
+        silence = HeldSave(len(wanted.files), 0, f"{endpoint} does not answer", TemporaryError.exit_code)
         return replies[0].found if replies else silence
 
-    async def tell(self, keys: Iterable[str], step: Literal["stage", "follow"], note: Note) -> set[str]:
+    async def tell(self, keys: Iterable[str], step: Literal["stage", "follow"], note: CommitNote) -> set[str]:
         """Sends one step of a commit to some machines. Returns those that have done it."""
         wanted = messages.WantedCommit(step, note)
         asked = (self._ask([self.machines[key].endpoint], messages.COMMIT, wanted) for key in keys)
         return {str(reply.key) for replies in await asyncio.gather(*asked) for reply in replies}
 
-    async def tidy(self, machine: Machine, wanted: WantedTidy) -> None:
+    async def tidy(self, machine: SurveyedMachine, wanted: WantedTidy) -> None:
         """Asks one machine to store a book and to free saves. One that misses it is asked in the next round."""
         await self._ask([machine.endpoint], messages.TIDY, wanted)
 

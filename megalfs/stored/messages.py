@@ -15,7 +15,7 @@ from megalfs.engine.protocol.statements import Statement, read_statement
 from megalfs.engine.swarm.calls import Digest32
 from megalfs.errors import MegalfsError
 from megalfs.stored.core.freeing import Pin, merged
-from megalfs.stored.core.lineage import VERSIONS_MAX, Commit, SaveId, Text
+from megalfs.stored.core.lineage import VERSIONS_MAX, SaveId, StoredCommit, Text
 
 STATEMENT, REMOVAL = "checkpoint", "removal"
 TREE = ".files"  # the list of a save's files lies among them, and is copied like them
@@ -37,7 +37,7 @@ def flat_name(path: str) -> str:
     return path if re.fullmatch(_PLAIN, path) else hashlib.sha256(path.encode()).hexdigest()[:20]
 
 
-class File(Struct, frozen=True, array_like=True):
+class StoredFile(Struct, frozen=True, array_like=True):
     """One file of a save."""
 
     name: FileName
@@ -45,11 +45,11 @@ class File(Struct, frozen=True, array_like=True):
     size: Annotated[int, Meta(ge=0)]
 
 
-class Note(Struct, frozen=True):
+class CommitNote(Struct, frozen=True):
     """What each holder stores of a commit.
 
     Attributes:
-        line: the signed `Commit`.
+        line: the signed `StoredCommit`.
         records: the name's record, and its echo.
         peers: some holders' addresses.
         remark: the record's remark, with its step and message.
@@ -61,19 +61,19 @@ class Note(Struct, frozen=True):
     remark: bytes = b""
 
     @property
-    def signed(self) -> Statement[Commit]:
+    def signed(self) -> Statement[StoredCommit]:
         """Raises MegalfsError if the line is malformed or forged."""
         return _verified(self.line)
 
     @property
-    def commit(self) -> Commit:
+    def commit(self) -> StoredCommit:
         """The commit without its signature."""
         return self.signed.content
 
 
 @lru_cache(4 * VERSIONS_MAX)
-def _verified(line: bytes) -> Statement[Commit]:
-    return read_statement(line, STATEMENT, Commit)
+def _verified(line: bytes) -> Statement[StoredCommit]:
+    return read_statement(line, STATEMENT, StoredCommit)
 
 
 class Removal(Struct, frozen=True):
@@ -178,8 +178,8 @@ class Save(Struct):
     size: int = 0
     is_busy: bool = False
     is_pinned: bool = False
-    note: Note | None = None
-    staged: Note | None = None
+    note: CommitNote | None = None
+    staged: CommitNote | None = None
 
 
 class Survey(Struct, kw_only=True):
@@ -227,14 +227,14 @@ class WantedHold(Struct):
 
     name: Text
     save: SaveId
-    files: Annotated[list[File], Meta(max_length=FILES_MAX)]
+    files: Annotated[list[StoredFile], Meta(max_length=FILES_MAX)]
     peers: Peers
     wait_s: Annotated[float, Meta(ge=0, le=HOLD_S_MAX)] = HOLD_S_MAX
     is_copy: bool = True
     unchanged: list[FileName] = []
 
 
-class Held(Struct):
+class HeldSave(Struct):
     """How far a machine is.
 
     Attributes:
@@ -253,7 +253,7 @@ class WantedCommit(Struct):
     """One step of a commit: store the note, or let the name follow it."""
 
     step: Literal["stage", "follow"]
-    note: Note
+    note: CommitNote
 
 
 class WantedTidy(Struct):
@@ -271,11 +271,11 @@ class WantedTidy(Struct):
     remarks: list[bytes] = []
 
 
-class Done(Struct):
+class EmptyAnswer(Struct):
     """An answer without content."""
 
 
 SURVEY = RemoteCall("checkpoint-survey", WantedSurvey, Survey, Callers.MEMBERS)
-HOLD = RemoteCall("checkpoint-hold", WantedHold, Held, Callers.MEMBERS)
-COMMIT = RemoteCall("checkpoint-commit", WantedCommit, Done, Callers.MEMBERS)
-TIDY = RemoteCall("checkpoint-tidy", WantedTidy, Done, Callers.MEMBERS)
+HOLD = RemoteCall("checkpoint-hold", WantedHold, HeldSave, Callers.MEMBERS)
+COMMIT = RemoteCall("checkpoint-commit", WantedCommit, EmptyAnswer, Callers.MEMBERS)
+TIDY = RemoteCall("checkpoint-tidy", WantedTidy, EmptyAnswer, Callers.MEMBERS)

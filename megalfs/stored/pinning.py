@@ -16,10 +16,10 @@ from megalfs.errors import NotFoundError, TemporaryError, UsageError
 from megalfs.stored.choosing import version_meant
 from megalfs.stored.copying import LostFilesError
 from megalfs.stored.core.freeing import Pin
-from megalfs.stored.core.lineage import Commit
+from megalfs.stored.core.lineage import StoredCommit
 from megalfs.stored.core.placing import copies_of
 from megalfs.stored.counting import in_buckets
-from megalfs.stored.holders import Holders
+from megalfs.stored.holders import NameHolders
 from megalfs.stored.reading import borrowed, verified_bytes
 from megalfs.stored.storing import Storing
 from megalfs.stored.tidying import tidy
@@ -95,12 +95,12 @@ async def keep_labelled(node: PeerNode, wanted: Labelled) -> dict[str, Any]:
 
 async def tell_holders(node: PeerNode, name: str) -> None:
     """Gives the holders of a name the records that they lack, such as that of a withdrawn label."""
-    holders = Holders(node, main_name(name))
+    holders = NameHolders(node, main_name(name))
     await holders.look()
     await tidy(holders)
 
 
-async def store_version(node: PeerNode, signed: SignedName) -> Commit:
+async def store_version(node: PeerNode, signed: SignedName) -> StoredCommit:
     """Stores the version of a record. The holders fetch its files from the machines that have them."""
     record = signed.record
     if record.kind != "tree":
@@ -119,7 +119,7 @@ async def store_version(node: PeerNode, signed: SignedName) -> Commit:
         return await storing.commit(signed)
 
 
-async def commit_meant(holders: Holders, revision: str, *, with_buckets: bool = False) -> Commit:
+async def commit_meant(holders: NameHolders, revision: str, *, with_buckets: bool = False) -> StoredCommit:
     """The stored version that a revision means by the last `look`; for "" the name's. Raises NotFoundError."""
     run, name = holders.run, holders.name
     commits = list(run.commits.values())
@@ -143,14 +143,14 @@ async def _resolved(node: PeerNode, name: str) -> SignedName:
     return await resolve_revision(parse_name(name), node.store, Names(node.naming, node.settings.sources))
 
 
-async def _all_holders(node: PeerNode, name: str) -> Holders:
-    holders = Holders(node, main_name(parse_name(name)))
+async def _all_holders(node: PeerNode, name: str) -> NameHolders:
+    holders = NameHolders(node, main_name(parse_name(name)))
     await holders.look()
     await holders.look_at_all()
     return holders
 
 
-async def _set_pin(holders: Holders, commit: Commit, *, is_pinned: bool, checks: bool) -> None:
+async def _set_pin(holders: NameHolders, commit: StoredCommit, *, is_pinned: bool, checks: bool) -> None:
     """`checks`: the machines that store the pin must have the whole version."""
     name, known = holders.name, holders.run.pins.get(commit.save)
     if checks and not copies_of(commit.files, holders.of_save(commit.save)):

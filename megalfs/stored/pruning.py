@@ -10,15 +10,15 @@ from msgspec import Meta, Struct
 
 from megalfs.engine.protocol.statements import sign_statement
 from megalfs.errors import NotFoundError, PolicyError, TemporaryError
-from megalfs.stored.core.freeing import Fate, pruned
-from megalfs.stored.holders import Holders, shown
+from megalfs.stored.core.freeing import SaveFate, pruned
+from megalfs.stored.holders import NameHolders, shown
 from megalfs.stored.messages import REMOVAL, REMOVED_AT_ONCE, Removal
 from megalfs.stored.pinning import commit_meant
 from megalfs.stored.records import mover_key
 from megalfs.stored.tidying import tidy
 
 if TYPE_CHECKING:
-    from megalfs.stored.core.lineage import Commit
+    from megalfs.stored.core.lineage import StoredCommit
 
 PRUNE_PATH = "/v1/local/checkpoints/prune"
 
@@ -32,7 +32,7 @@ class WantedPrune(Struct):
     is_dry: bool = False
 
 
-async def prune(holders: Holders, wanted: WantedPrune) -> dict[str, Any]:
+async def prune(holders: NameHolders, wanted: WantedPrune) -> dict[str, Any]:
     """Returns a JSON object with the fate of each version, and the bytes that the machines gain.
 
     Raises:
@@ -78,18 +78,20 @@ async def prune(holders: Holders, wanted: WantedPrune) -> dict[str, Any]:
     return answer
 
 
-async def _fates(holders: Holders, wanted: WantedPrune) -> dict[str, Fate]:
+async def _fates(holders: NameHolders, wanted: WantedPrune) -> dict[str, SaveFate]:
     if wanted.keep is None:
         oid = (await commit_meant(holders, wanted.revision)).oid
         return {
-            save: Fate(False, "it is named") for save, each in holders.run.commits.items() if each.oid == oid
+            save: SaveFate(False, "it is named")
+            for save, each in holders.run.commits.items()
+            if each.oid == oid
         }
     if isinstance(holders.absence, TemporaryError):
         raise TemporaryError(f"the version of '{holders.name}' is not certain: {holders.absence}")
     return pruned(holders.run, wanted.keep)
 
 
-def _entry(holders: Holders, commit: Commit, fate: Fate) -> dict[str, object]:
+def _entry(holders: NameHolders, commit: StoredCommit, fate: SaveFate) -> dict[str, object]:
     named = holders.run.named
     return {
         "oid": commit.oid, "seq": commit.seq, "size": commit.size, "step": commit.step, "removed": not fate.stays,
@@ -98,7 +100,7 @@ def _entry(holders: Holders, commit: Commit, fate: Fate) -> dict[str, object]:
     }  # fmt: skip
 
 
-def _removals(holders: Holders, going: list[Commit]) -> list[Removal]:
+def _removals(holders: NameHolders, going: list[StoredCommit]) -> list[Removal]:
     """Quick uploads have a `seq` that is ahead of the clock."""
     seqs = [each.record.seq for each in holders.records.values()]
     seq = max(int(time.time()), *seqs, *(each.seq for each in going))  # noqa: TID251 - compared with records

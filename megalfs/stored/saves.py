@@ -5,8 +5,8 @@ KEEP_DIR/.checkpoints/HASH OF THE NAME/
     SAVE/           the files that this machine has, and:
         .lock       locked while the save runs or is read
         .turn       on the coordinator's machine: the job, and when the save began
-        .staged     the `Note`, until the name has moved
-        .commit     the `Note` after that
+        .staged     the `CommitNote`, until the name has moved
+        .commit     the `CommitNote` after that
 """
 
 import fcntl
@@ -31,7 +31,7 @@ from megalfs.engine.publish.unpublishing import forget_files
 from megalfs.engine.store.damage import CHECKPOINTS
 from megalfs.engine.store.state import FileState, place_state
 from megalfs.errors import MegalfsError
-from megalfs.stored.messages import TREE, Book, Note, Save
+from megalfs.stored.messages import TREE, Book, CommitNote, Save
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
@@ -102,6 +102,7 @@ class Saves:
         """Whether a process has locked a save, or a user has pinned one of its files on this machine."""
         folder = self.folder(name, save)
         try:
+            # Without the file, no process has begun the save.
             with suppress(FileNotFoundError), (folder / _LOCK).open("rb+") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -150,12 +151,12 @@ class Saves:
         """The saves of a name, committed or not."""
         return [each.name for each in self._entries(self.folder(name)) if each.name[0].isdigit()]
 
-    def notes(self, name: str, ids: Collection[str] | None = None) -> list[Note]:
+    def notes(self, name: str, ids: Collection[str] | None = None) -> list[CommitNote]:
         """The commits of a name, or of some of its saves."""
         saves = self.ids(name) if ids is None else ids
         return list(filter(None, (_read(self.folder(name, save) / _COMMIT) for save in saves)))
 
-    def upload_of(self, name: str, oid: Oid) -> Note | None:
+    def upload_of(self, name: str, oid: Oid) -> CommitNote | None:
         """The commit of an upload or a pin that has stored a version here."""
         folder, removed = self.folder(name), self.book(name).removed
         for place in self._store.index.each_place(oid):
@@ -211,7 +212,7 @@ class Saves:
 
     # Changes.
 
-    def put(self, note: Note, *, has_moved: bool) -> bool:
+    def put(self, note: CommitNote, *, has_moved: bool) -> bool:
         """Stores the note of a save. False if this machine has no part of it."""
         folder = self.folder(note.commit.name, note.commit.save)
         if on_disk.is_dir(folder) and _read(folder / _COMMIT) is None:
@@ -243,9 +244,9 @@ class Saves:
             return [each for each in entries(folder) if on_disk.is_dir(each)]
 
 
-def _read(path: Path) -> Note | None:
+def _read(path: Path) -> CommitNote | None:
     """A damaged note counts as none. Another holder sends it again."""
     with suppress(OSError, msgspec.MsgspecError, MegalfsError):
-        note = msgspec.json.decode(path.read_bytes(), type=Note)
+        note = msgspec.json.decode(path.read_bytes(), type=CommitNote)
         return note if note.commit.save == path.parent.name else None
     return None

@@ -24,7 +24,7 @@ from megalfs.engine.swarm.calls import OwnNodeError
 from megalfs.errors import MegalfsError
 from megalfs.stored.answers import HolderAnswers
 from megalfs.stored.counting import CHECKPOINTS_PATH, WantedNames, all_counted, step_meant
-from megalfs.stored.holders import Holders, endpoints_of
+from megalfs.stored.holders import NameHolders, endpoints_of
 from megalfs.stored.pinning import LABELLED_PATH, PIN_PATH, Labelled, WantedPin, keep_labelled, pin
 from megalfs.stored.pruning import PRUNE_PATH, WantedPrune, prune
 from megalfs.stored.tidying import is_short, repair, staying, tidy
@@ -87,7 +87,9 @@ class CheckpointService:
         return web.json_response(await keep_labelled(self._node, wanted))
 
     async def _prune(self, _: web.Request, wanted: WantedPrune) -> web.Response:
-        return web.json_response(await prune(Holders(self._node, main_name(parse_name(wanted.name))), wanted))
+        return web.json_response(
+            await prune(NameHolders(self._node, main_name(parse_name(wanted.name))), wanted)
+        )
 
     async def _tick(self) -> None:
         if self._known is None:  # the other members may have started with this node
@@ -149,7 +151,7 @@ class CheckpointService:
 
     async def _round(self, name: str, *, may_move: bool) -> bool:
         """Returns whether nothing is left that another round could do."""
-        holders = Holders(self._node, name, is_round=True)
+        holders = NameHolders(self._node, name, is_round=True)
         await holders.look()
         await tidy(holders)
         own, is_settled = holders.machines.get(str(self._node.key.public)), True

@@ -32,11 +32,11 @@ from megalfs.engine.store.name_history import remarks_on
 from megalfs.engine.store.reasons import OPENED, PUBLIC, Reasons, copy_for
 from megalfs.errors import MegalfsError, PolicyError, TemporaryError, UsageError
 from megalfs.stored.copying import Copying, files_of
-from megalfs.stored.core.lineage import VERSIONS_MAX, Commit, save_id
+from megalfs.stored.core.lineage import VERSIONS_MAX, StoredCommit, save_id
 from megalfs.stored.core.placing import SPARES, copies_of, homes
 from megalfs.stored.equal_files import EqualFiles
-from megalfs.stored.holders import Holders
-from megalfs.stored.messages import FILES_MAX, STATEMENT, TREE, File, Note, WantedTidy, flat_name
+from megalfs.stored.holders import NameHolders
+from megalfs.stored.messages import FILES_MAX, STATEMENT, TREE, CommitNote, StoredFile, WantedTidy, flat_name
 from megalfs.stored.records import followed_key, mover_key
 from megalfs.stored.saves import Saves
 from megalfs.stored.tidying import spread, tidy
@@ -49,7 +49,7 @@ WAIT_S = 30.0  # without progress; the copies that still lack are then left to t
 
 async def prepare(node: PeerNode, name: str) -> None:
     """Frees what a killed upload has left on this machine. Raises PolicyError if a name can take no more versions."""
-    name, holders = main_name(name), Holders(node, main_name(name))
+    name, holders = main_name(name), NameHolders(node, main_name(name))
     if await asyncio.to_thread(Saves(node.store, node.settings).has_killed, name):
         await holders.look()
         await tidy(holders, frees_killed=True)
@@ -58,7 +58,7 @@ async def prepare(node: PeerNode, name: str) -> None:
     _check_count(holders)
 
 
-def _check_count(holders: Holders, *, besides: str = "") -> None:
+def _check_count(holders: NameHolders, *, besides: str = "") -> None:
     ids = {save for each in holders.machines.values() for save in each.ids if save != besides}
     if len(ids - holders.removed) >= VERSIONS_MAX:
         raise PolicyError(
@@ -94,8 +94,8 @@ class Storing:
         # A checkpoint of this name frees the uncommitted saves that have begun before it.
         self._new_save = self._save = save_id(int(time.time()), secrets.token_hex(4))  # noqa: TID251
         self._added: set[str] = set()
-        self._holders = Holders(node, self._main)
-        self._note: Note | None = None  # once it is staged
+        self._holders = NameHolders(node, self._main)
+        self._note: CommitNote | None = None  # once it is staged
         self._locks = ExitStack()
 
     async def __aenter__(self) -> Self:
@@ -135,7 +135,7 @@ class Storing:
             sync_files([*places, folder, folder.parent, saves.directory])
         for each in publish_many(store, places, is_signed=True, why=given(self._reasons())):
             file = self._files[each.path.name]
-            if File(file.name, each.oid.raw, each.size) != file:
+            if StoredFile(file.name, each.oid.raw, each.size) != file:
                 raise UsageError(
                     f"{paths[file.name]!r} does not have the SHA-256 of its commit", hint="upload again"
                 )
@@ -188,7 +188,7 @@ class Storing:
             copying.spare(own)
 
     async def move_name(self, *, message: str, base: int | None, is_part: bool) -> SignedName:
-        """Commits, and signs the name's next record. `base` is as in `Commit`."""
+        """Commits, and signs the name's next record. `base` is as in `StoredCommit`."""
         node, loop = self._node, asyncio.get_running_loop()
         meaning = NameRecord(
             name=self._name, oid=self.oid, size=len(self._listing), manifest=None, kind="tree", seq=0, expires=0,
@@ -206,7 +206,7 @@ class Storing:
         await self._follow(records[0])
         return records[0]
 
-    async def commit(self, signed: SignedName) -> Commit:
+    async def commit(self, signed: SignedName) -> StoredCommit:
         """Commits a version that has its record already."""
         await self._stage(signed, None)
         return await self._follow(signed)
@@ -215,7 +215,7 @@ class Storing:
         if self._note is not None:
             return
         node, holders, entries = self._node, self._holders, self._tree.entries
-        content = Commit(
+        content = StoredCommit(
             name=self._main, save=self._save, oid=str(self.oid), seq=signed.record.seq, tree_size=len(self._listing),
             files=len(self._files), size=sum(each.size for each in entries), copies=node.settings.copies,
             by=host_name()[:255], is_milestone=True, is_upload=True, channel=split_revision(self._name)[1], base=base,
@@ -226,7 +226,7 @@ class Storing:
             await asyncio.to_thread(mover_key, node.rulings, node.settings, node.key, self._main) or node.key
         )
         peers = sorted(holders.machines[each].address for each in having)[:SPARES]
-        self._note = Note(sign_statement(key, STATEMENT, content).line, [signed.encode()], peers)
+        self._note = CommitNote(sign_statement(key, STATEMENT, content).line, [signed.encode()], peers)
         staged = await holders.tell(having, "stage", self._note)
         if not copies_of(
             len(self._files), (each for each in holders.of_save(self._save) if each.key in staged)
@@ -235,7 +235,7 @@ class Storing:
                 f"the holders of '{self._main}' have not stored its record", hint="try again"
             )
 
-    async def _follow(self, signed: SignedName) -> Commit:
+    async def _follow(self, signed: SignedName) -> StoredCommit:
         assert self._note is not None
         holders, note = self._holders, self._note
         if not note.remark and note.records[0] == signed.encode():

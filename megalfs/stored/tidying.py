@@ -9,32 +9,36 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.names import SignedName
 from megalfs.engine.store.name_history import read_remarks
 from megalfs.stored.copying import Copying, files_of, tree_of
-from megalfs.stored.core.freeing import Fate, Pin, fates
-from megalfs.stored.core.lineage import Commit
+from megalfs.stored.core.freeing import Pin, SaveFate, fates
+from megalfs.stored.core.lineage import StoredCommit
 from megalfs.stored.core.placing import SPARES, copies_of
 from megalfs.stored.fetching import LOST_S
-from megalfs.stored.holders import Holders, Machine
-from megalfs.stored.messages import PEERS_MAX, TREE, Book, File, WantedHold, WantedTidy
+from megalfs.stored.holders import NameHolders, SurveyedMachine
+from megalfs.stored.messages import PEERS_MAX, TREE, Book, StoredFile, WantedHold, WantedTidy
 from megalfs.stored.records import followed_key
 from megalfs.stored.saves import Saves
 
 RECORDS_AT_ONCE = 200  # with their remarks and the book, they fit into a call; the next round sends more
 
 
-def staying(holders: Holders) -> list[Commit]:
+def staying(holders: NameHolders) -> list[StoredCommit]:
     """The versions that must keep their copies, the newest first."""
     run = holders.run
     found = (run.commits[save] for save, fate in fates(run, run.commits).items() if fate.stays)
     return sorted(found, key=lambda each: each.order, reverse=True)
 
 
-def is_short(holders: Holders, commit: Commit) -> bool:
+def is_short(holders: NameHolders, commit: StoredCommit) -> bool:
     """Whether a version lacks copies."""
     return copies_of(commit.files, holders.of_save(commit.save)) < commit.copies
 
 
 async def tidy(
-    holders: Holders, *, pins: Sequence[Pin] = (), removals: Sequence[bytes] = (), frees_killed: bool = False
+    holders: NameHolders,
+    *,
+    pins: Sequence[Pin] = (),
+    removals: Sequence[bytes] = (),
+    frees_killed: bool = False,
 ) -> None:
     """Frees what goes by the last `look`, and gives every holder the name's book.
 
@@ -62,7 +66,7 @@ async def tidy(
     await spread(holders, gone, awaits_silent=awaits_silent)
 
 
-def _with_record(holders: Holders, pin: Pin) -> Pin:
+def _with_record(holders: NameHolders, pin: Pin) -> Pin:
     """The pin of a version in a bucket outlasts its commit."""
     note = holders.notes.get(pin.save)
     if note is None or not pin.bucket:
@@ -70,7 +74,7 @@ def _with_record(holders: Holders, pin: Pin) -> Pin:
     return replace(pin, record=note.records[0], branch=note.commit.branch)
 
 
-async def spread(holders: Holders, gone: Collection[str] = (), *, awaits_silent: bool = True) -> None:
+async def spread(holders: NameHolders, gone: Collection[str] = (), *, awaits_silent: bool = True) -> None:
     """Gives the holders the book and the records that they lack, and asks them to free some saves.
 
     Args:
@@ -87,7 +91,7 @@ async def spread(holders: Holders, gone: Collection[str] = (), *, awaits_silent:
         root = holders.node.store.root
         return [remark.line for each in records for remark in read_remarks(root, each.record.name, last=1)]
 
-    async def ask(machine: Machine) -> None:
+    async def ask(machine: SurveyedMachine) -> None:
         known, has = machine.survey.book, set(machine.survey.records)
         assert known is not None
         if not machine.ids and known.removals == book.removals:
@@ -107,7 +111,7 @@ async def spread(holders: Holders, gone: Collection[str] = (), *, awaits_silent:
     await asyncio.gather(*map(ask, machines))
 
 
-async def fates_here(holders: Holders, saves: Saves) -> dict[str, Fate]:
+async def fates_here(holders: NameHolders, saves: Saves) -> dict[str, SaveFate]:
     """What `gc` does with this machine's saves of a name."""
     name = holders.name
     states = await asyncio.to_thread(lambda: {save: saves.state(name, save) for save in saves.ids(name)})
@@ -117,7 +121,7 @@ async def fates_here(holders: Holders, saves: Saves) -> dict[str, Fate]:
     return fates(replace(run, busy=run.busy | busy, staged=run.staged | staged), states, frees_killed=True)
 
 
-async def may_grow(holders: Holders, copies: int) -> bool:
+async def may_grow(holders: NameHolders, copies: int) -> bool:
     """Whether more than `copies` machines answer. A cluster without them has nothing to repair with."""
 
     def hosts() -> int:
@@ -128,7 +132,7 @@ async def may_grow(holders: Holders, copies: int) -> bool:
     return hosts() > copies
 
 
-async def repair(holders: Holders, commit: Commit, own: Machine, *, may_move: bool) -> bool:
+async def repair(holders: NameHolders, commit: StoredCommit, own: SurveyedMachine, *, may_move: bool) -> bool:
     """One round for one version. Returns whether a machine is fetching.
 
     Args:
@@ -161,7 +165,7 @@ async def repair(holders: Holders, commit: Commit, own: Machine, *, may_move: bo
     return is_working
 
 
-async def _replace_damaged(holders: Holders, save: str, files: Mapping[str, File]) -> bool:
+async def _replace_damaged(holders: NameHolders, save: str, files: Mapping[str, StoredFile]) -> bool:
     """Lets each machine fetch its damaged files again. Returns whether one does."""
     is_working = False
     for machine in list(holders.machines.values()):

@@ -8,9 +8,9 @@ from random import Random
 
 from msgspec.structs import replace
 
-from megalfs.stored.core.freeing import Pin, Run, fates, merged, pruned
-from megalfs.stored.core.lineage import Commit, Named, Turn, save_id, succession
-from megalfs.stored.core.placing import Holder, copies_of, place
+from megalfs.stored.core.freeing import NameState, Pin, fates, merged, pruned
+from megalfs.stored.core.lineage import Named, StoredCommit, Turn, save_id, succession
+from megalfs.stored.core.placing import SaveHolder, copies_of, place
 
 COPIES = 2
 
@@ -22,7 +22,7 @@ class Machine:
     skew: int
     side: int = 0
     files: dict[str, set[str]] = field(default_factory=dict)
-    commits: dict[str, Commit] = field(default_factory=dict)
+    commits: dict[str, StoredCommit] = field(default_factory=dict)
     staged: set[str] = field(default_factory=set)
     pins: dict[str, Pin] = field(default_factory=dict)
     named: Named | None = None
@@ -65,7 +65,7 @@ class CheckpointWorld:
         records = [each.named for each in machines if each.named]
         removed = frozenset().union(*(each.removed for each in machines))
         commits = {save: commit for each in machines for save, commit in each.commits.items()}
-        return Run(
+        return NameState(
             removed=removed,
             revisions={oid: label for each in machines for oid, label in each.labels.items()},
             named=max(records, key=lambda each: (each.seq, each.oid), default=None),
@@ -77,7 +77,7 @@ class CheckpointWorld:
 
     def holders(self, machines, save):
         return [
-            Holder(key=each.key, host=each.key, rack=each.rack, files=frozenset(each.files.get(save, ())))
+            SaveHolder(key=each.key, host=each.key, rack=each.rack, files=frozenset(each.files.get(save, ())))
             for each in machines
         ]
 
@@ -154,7 +154,7 @@ class CheckpointWorld:
             if copies_of(len(job.ranks), self.holders(near, save)) < COPIES or found.refusal:
                 return
             assert overwrite or run.current is None or run.named.oid == self.committed[job.state].oid
-            commit = Commit(
+            commit = StoredCommit(
                 name="run", save=save, oid=self.nonce() * 8, tree_size=1, files=len(job.ranks), size=1, copies=COPIES,
                 seq=self.next_seq(first), job=turn.job, branch=turn.branch, began=turn.began,
                 earlier=found.earlier, ancestors=found.ancestors, passed=found.passed,
@@ -172,7 +172,7 @@ class CheckpointWorld:
 
     def upload(self, machine):
         near, seq = self.near(machine), self.next_seq(machine)
-        commit = Commit(
+        commit = StoredCommit(
             name="run", save=save_id(seq, self.nonce()), oid=self.nonce() * 8, tree_size=1, files=1, size=1,
             copies=COPIES, seq=seq, branch=self.nonce(), is_milestone=True, is_upload=True,
         )  # fmt: skip

@@ -39,7 +39,7 @@ from megalfs.engine.publish.scan import scan
 from megalfs.engine.writing.link_file import hard_link
 from megalfs.errors import NotFoundError, TemporaryError, UsageError
 from megalfs.hub.client import SMALL_BYTES_MAX
-from megalfs.hub.private.models import COMMIT_DIGITS, EMPTY, HubRefusalError, Model, Models
+from megalfs.hub.private.models import COMMIT_DIGITS, EMPTY, Models, RefusedRequestError, ServedModel
 from megalfs.hub.private.parsing import Change
 from megalfs.hub.private.unfinished import (
     Unfinished,
@@ -80,7 +80,7 @@ class _Base(NamedTuple):
     """
 
     commit: str
-    model: Model | None
+    model: ServedModel | None
     unfinished: Unfinished | None
     may_wait: bool
 
@@ -166,18 +166,18 @@ class Commits:
                 )
             unfinished = None
         if not (commit.startswith(parent) or (unfinished and unfinished.oid.startswith(parent))):
-            raise HubRefusalError(412, f"{name} has moved on since the parent commit, to {commit}")
+            raise RefusedRequestError(412, f"{name} has moved on since the parent commit, to {commit}")
         if unfinished is not None and (model := await self._model(waiting)) is not None:
             return _Base(commit, model, unfinished, may_wait)
         return _Base(commit, await self._model(current), None, may_wait)
 
-    async def _model(self, record: NameRecord | None) -> Model | None:
+    async def _model(self, record: NameRecord | None) -> ServedModel | None:
         with suppress(NotFoundError, TemporaryError):  # a whole upload does without it
             return EMPTY if record is None else await self._models.model(record)
         return None
 
     async def _add_context(
-        self, name: str, entries: Mapping[str, tuple[str, int]], stage: Path, base: Model
+        self, name: str, entries: Mapping[str, tuple[str, int]], stage: Path, base: ServedModel
     ) -> None:
         """Adds the unchanged small files by which the commit is judged. No other one comes to this machine for that."""
         for path, (oid, size) in entries.items():
@@ -268,7 +268,7 @@ def _lost(name: str, paths: str) -> UsageError:
     )
 
 
-def _claims(base: Model, changes: Sequence[tuple[str, Change]], *, is_base_known: bool) -> Claims:
+def _claims(base: ServedModel, changes: Sequence[tuple[str, Change]], *, is_base_known: bool) -> Claims:
     """The files after a commit."""
     files: Claims = {path: (each.etag, each.size) for path, each in base.files.items()}
     for key, change in changes:
@@ -279,7 +279,7 @@ def _claims(base: Model, changes: Sequence[tuple[str, Change]], *, is_base_known
             if key == "deletedFolder":
                 gone = [path for path in files if path.startswith(f"{change.path.rstrip('/')}/")]
             if not gone and is_base_known:
-                raise HubRefusalError(
+                raise RefusedRequestError(
                     404, f"the commit deletes {change.path!r}, which does not exist", "EntryNotFound"
                 )
             for path in gone:

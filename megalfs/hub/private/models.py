@@ -54,7 +54,7 @@ class UnknownRevisionError(NotFoundError):
     """A name is published, but has no such revision."""
 
 
-class HubRefusalError(UsageError):
+class RefusedRequestError(UsageError):
     """A refusal for which clients expect a certain status, and perhaps a code."""
 
     def __init__(self, status: int, text: str, code: str = "") -> None:
@@ -62,7 +62,7 @@ class HubRefusalError(UsageError):
         self.status, self.code = status, code
 
 
-class Model(Struct, frozen=True):
+class ServedModel(Struct, frozen=True):
     """One version of a name.
 
     Attributes:
@@ -83,13 +83,13 @@ class Model(Struct, frozen=True):
         return str(self.oid)[:COMMIT_DIGITS]
 
 
-EMPTY = Model(Oid(bytes(32)), {}, CLUSTER)  # a repository before its first commit
+EMPTY = ServedModel(Oid(bytes(32)), {}, CLUSTER)  # a repository before its first commit
 
 
 class ClusterHub(Hub, frozen=True):
     """Stands for the Hub of one version. It sends no request, so only nodes are sources."""
 
-    model: Model | None = None
+    model: ServedModel | None = None
 
     def commit(self, repo: HfRepo, revision: str) -> Commit:  # noqa: ARG002
         """The version."""
@@ -246,7 +246,7 @@ class Models:
             raise error
         return record
 
-    async def model(self, record: NameRecord) -> Model:
+    async def model(self, record: NameRecord) -> ServedModel:
         """Reads the files of a version. A list that this machine lacks is fetched, and not stored."""
         if record.kind != "tree":
             hint = f"put it into a directory, and type: megalfs publish DIRECTORY --name {main_name(record.name)}"
@@ -331,7 +331,7 @@ class Models:
     async def _resolve(self, name: str) -> NameRecord:
         return (await resolve_revision(name, self._node.store, self._names(), is_polling=True)).record
 
-    def read(self, oid: Oid) -> Model:
+    def read(self, oid: Oid) -> ServedModel:
         """As `model`, for a list of files that is here. Blocks."""
         store = self._node.store
         entries = Tree.decode(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)).entries
@@ -340,7 +340,7 @@ class Models:
             for each in entries
         }
         wanted = PUBLIC if self._node.settings.share else PUBLIC | NO_SHARE
-        return Model(
+        return ServedModel(
             oid,
             files,
             store.access.for_files_of(oid, wanted),

@@ -1,5 +1,6 @@
 """The call with which `cluster status` learns the owners that a member has reserved."""
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -7,7 +8,6 @@ from msgspec import Struct
 from megalfs.engine.protocol.remote_calls import Callers, RemoteCall
 
 if TYPE_CHECKING:
-    from megalfs.engine.node.node import PeerNode
     from megalfs.engine.swarm.calls import Asker
 
 
@@ -20,6 +20,6 @@ class Owners(Struct):
 OWNERS = RemoteCall("hub_owners", Owners, Owners, Callers.MEMBERS)
 
 
-async def tell_owners(node: PeerNode, _asker: Asker, _question: Owners) -> Owners:
+async def tell_owners(reserved: Callable[[], tuple[str, ...]], _asker: Asker, _question: Owners) -> Owners:
     """Handles `hub_owners`."""
-    return Owners(node.hub_owners)
+    return Owners(reserved())

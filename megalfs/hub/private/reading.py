@@ -21,7 +21,7 @@ from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
 from megalfs.hub.core.branch_loads import Asking, Load
 from megalfs.hub.core.values import Commit, HfFile, HfRepo
 from megalfs.hub.private.cards import CARD, CARD_BYTES_MAX, card_facts
-from megalfs.hub.private.models import COMMIT_DIGITS, MAIN, THE_CLUSTER, ClusterHub, Model, Models
+from megalfs.hub.private.models import COMMIT_DIGITS, MAIN, THE_CLUSTER, ClusterHub, Models, ServedModel
 from megalfs.hub.private.parsing import decoded
 from megalfs.hub.proxy.llama_cpp import chosen_gguf
 from megalfs.hub.proxy.refusals import refusal
@@ -47,7 +47,7 @@ class _SenderlessHub(ClusterHub, frozen=True):
 
 
 class _Resolved(Struct):
-    model: asyncio.Task[Model]
+    model: asyncio.Task[ServedModel]
     at: float
     load: Load = field(default_factory=Load)
 
@@ -64,7 +64,7 @@ class Reads:
         self._route = route
         self._answers: dict[tuple[HfRepo, str], _Resolved] = {}
 
-    async def model(self, request: web.Request, repo: HfRepo, revision: str) -> Model:
+    async def model(self, request: web.Request, repo: HfRepo, revision: str) -> ServedModel:
         """The version of a revision. The requests of one load share it."""
         asking = Asking(
             f"{request.method} {request.rel_url} {request.headers.get('Range', '')}", time.monotonic()
@@ -89,11 +89,11 @@ class Reads:
         """Makes the next requests see an upload."""
         self._answers = {}
 
-    async def _look_up(self, repo: HfRepo, revision: str) -> Model:
+    async def _look_up(self, repo: HfRepo, revision: str) -> ServedModel:
         return await self._models.model(await self._models.record(repo, revision))
 
     async def answer(
-        self, request: web.Request, kind: str, repo: HfRepo, model: Model, path: str
+        self, request: web.Request, kind: str, repo: HfRepo, model: ServedModel, path: str
     ) -> web.StreamResponse:
         """Answers one kind of request about a version. `path` may also be the tag of a GGUF file."""
         if kind == "file":
@@ -114,7 +114,7 @@ class Reads:
         versions = await self._models.history(await self._models.record(repo, revision))
         return web.json_response([_commit(each) for each in versions])
 
-    async def _card(self, model: Model) -> dict[str, object]:
+    async def _card(self, model: ServedModel) -> dict[str, object]:
         file = model.files.get(CARD)
         if file is None or file.oid is None or not 0 < file.size <= CARD_BYTES_MAX:
             return {}
@@ -127,7 +127,7 @@ class Reads:
                 self._cards[file.oid] = await asyncio.to_thread(card_facts, content)
         return self._cards.get(file.oid, {})
 
-    async def _paths_info(self, request: web.Request, model: Model) -> web.Response:
+    async def _paths_info(self, request: web.Request, model: ServedModel) -> web.Response:
         """The entries of those paths in the body that exist. A client asks for them before it copies files."""
         body, entries = await read_body(request), _entries(model)
         if request.content_type == "application/json":
@@ -152,7 +152,9 @@ class Reads:
             )
         await asyncio.shield(self._checks[oid][1])
 
-    async def _file(self, request: web.Request, repo: HfRepo, model: Model, path: str) -> web.StreamResponse:
+    async def _file(
+        self, request: web.Request, repo: HfRepo, model: ServedModel, path: str
+    ) -> web.StreamResponse:
         """Answers HEAD and GET. A file on this disk is linked into the cache, so the client may need no GET."""
         if (file := model.files.get(path)) is None:
             return _no_entry(repo, model, path)
@@ -209,7 +211,7 @@ def _facts(name: str) -> dict[str, object]:
     return ids | {"private": True, "gated": False, "tags": [], "downloads": 0, "likes": 0}
 
 
-def _version_facts(model: Model) -> dict[str, object]:
+def _version_facts(model: ServedModel) -> dict[str, object]:
     siblings = [
         {
             "rfilename": each.path,
@@ -237,7 +239,7 @@ def _date(seq: int) -> str:
     return datetime.fromtimestamp(min(seq, 1 << 37), UTC).strftime("%Y-%m-%dT%H:%M:%S.000Z")
 
 
-def _tree(request: web.Request, repo: HfRepo, model: Model, folder: str) -> web.Response:
+def _tree(request: web.Request, repo: HfRepo, model: ServedModel, folder: str) -> web.Response:
     """The files and folders in a folder, on one page."""
     prefix = f"{folder.strip('/')}/".lstrip("/")
     is_recursive = request.query.get("recursive", "").lower() in {"true", "1"}
@@ -249,7 +251,7 @@ def _tree(request: web.Request, repo: HfRepo, model: Model, folder: str) -> web.
     return _no_entry(repo, model, folder) if prefix and not found else web.json_response(found)
 
 
-def is_kept_for_all(store: Store, model: Model) -> bool:
+def is_kept_for_all(store: Store, model: ServedModel) -> bool:
     """Whether every user of this machine can read a version in a directory of kept models. Blocks."""
     blob = store.find(model.oid)
     if blob is None:
@@ -265,7 +267,7 @@ class _Paths(Struct):
     paths: list[str]
 
 
-def _entries(model: Model) -> dict[str, dict[str, object]]:
+def _entries(model: ServedModel) -> dict[str, dict[str, object]]:
     entries: dict[str, dict[str, object]] = {}
     for file in model.files.values():
         for folder in (file.path[:at] for at, letter in enumerate(file.path) if letter == "/"):
@@ -279,6 +281,6 @@ def _entry(file: HfFile) -> dict[str, object]:
     return {"type": "file", "path": file.path, "size": file.size, "oid": file.git_id, "lfs": lfs}
 
 
-def _no_entry(repo: HfRepo, model: Model, path: str) -> web.Response:
+def _no_entry(repo: HfRepo, model: ServedModel, path: str) -> web.Response:
     headers = {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": model.commit}
     return refusal(404, f"no {path!r} in {repo.path}", headers)

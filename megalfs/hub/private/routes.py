@@ -16,7 +16,7 @@ from megalfs.engine.store.blobs import Store
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, TemporaryError
 from megalfs.hub.core.owners import TOKEN_PREFIX, names_reserved
 from megalfs.hub.core.values import HfRepo
-from megalfs.hub.private.models import EMPTY, MAIN, HubRefusalError, Models, UnknownRevisionError
+from megalfs.hub.private.models import EMPTY, MAIN, Models, RefusedRequestError, UnknownRevisionError
 from megalfs.hub.private.reading import Reads, is_kept_for_all
 from megalfs.hub.private.uploads import CREATE_PATH, SESSIONS_PATH, UploadRoutes
 from megalfs.hub.proxy import ollama
@@ -145,7 +145,7 @@ async def _uploading(request: web.Request, upload: Callable[[], Awaitable[web.Re
         # Only a change takes long, and a Xet client may not expect interim responses.
         async with signs_of_life(request) if _CHANGE.match(request.path) else nullcontext():
             return await upload()
-    except HubRefusalError as error:
+    except RefusedRequestError as error:
         return refusal(error.status, error.line, {"X-Error-Code": error.code} if error.code else {})
     except NotFoundError as error:
         return _not_found(error)

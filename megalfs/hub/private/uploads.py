@@ -7,6 +7,7 @@ import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from aiohttp import web
 from msgspec import Struct
@@ -38,6 +39,7 @@ from megalfs.hub.private.parsing import (
 from megalfs.hub.private.refs import Refs
 from megalfs.hub.private.sessions import IDLE_S, UploadSession, UploadSessions
 from megalfs.hub.proxy.refusals import refusal
+from megalfs.stored.pinning import keep_labelled, store_version, tell_holders
 from megalfs.stored.saves import Saves
 from megalfs.stored.storing import prepare
 
@@ -88,10 +90,16 @@ class UploadRoutes:
         self._saves = Saves(node.store, node.settings)
         # On the disk of the stored versions, so that a commit only renames its files.
         self._sessions = UploadSessions(self._saves.directory.with_name(".hub-uploads"), node.now)
-        self._commits, self._older, refs = (
-            Commits(node, models, self._sessions),
-            OlderUploads(node),
-            Refs(node, models),
+        self._commits = Commits(node, models, self._sessions)
+        self._older = OlderUploads(
+            node.store, self._saves, lambda: node.hub_owners, partial(store_version, node)
+        )
+        refs = Refs(
+            node.store,
+            lambda: node.settings,
+            models,
+            partial(keep_labelled, node),
+            partial(tell_holders, node),
         )
         self._tasks = Tasks()
         self._routes: dict[str, Handler] = {

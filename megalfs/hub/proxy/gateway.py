@@ -93,7 +93,7 @@ class HubGateway:
         self._private = PrivateRoutes(
             node.settings, node.store, lambda: node.hub_owners, models, reads, self._uploads
         )
-        node.calls.serve(OWNERS, partial(tell_owners, node))
+        node.calls.serve(OWNERS, partial(tell_owners, lambda: node.hub_owners))
         reach.guide(clients.url)
         node.guard.logins.append(self._is_client)
 

@@ -7,7 +7,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from megalfs.engine.protocol.revisions import is_waiting
-from megalfs.stored.core.lineage import Commit, HexOid, Named, SaveId, last_checkpoint, named_commit
+from megalfs.stored.core.lineage import HexOid, Named, SaveId, StoredCommit, last_checkpoint, named_commit
 
 RIVAL = "another job has saved it; megalfs prune or unpin frees it"
 
@@ -31,7 +31,7 @@ class Pin(Struct, frozen=True, omit_defaults=True):
     branch: str = ""
 
 
-class Run(Struct, frozen=True, kw_only=True):
+class NameState(Struct, frozen=True, kw_only=True):
     """What the machines that answer know of one name.
 
     Attributes:
@@ -44,7 +44,7 @@ class Run(Struct, frozen=True, kw_only=True):
     """
 
     named: Named | None
-    commits: Mapping[str, Commit]
+    commits: Mapping[str, StoredCommit]
     pins: Mapping[str, Pin] = {}
     busy: frozenset[str] = frozenset()
     staged: frozenset[str] = frozenset()
@@ -53,7 +53,7 @@ class Run(Struct, frozen=True, kw_only=True):
     outdated: str = ""
 
     @property
-    def current(self) -> Commit | None:
+    def current(self) -> StoredCommit | None:
         """The commit of the name's version."""
         return named_commit(self.named, self.commits.values())
 
@@ -65,7 +65,7 @@ class Run(Struct, frozen=True, kw_only=True):
         return commit is not None and commit.is_milestone and not commit.is_upload
 
 
-class Fate(Struct, frozen=True):
+class SaveFate(Struct, frozen=True):
     """Whether a save stays, and why."""
 
     stays: bool
@@ -86,29 +86,29 @@ def merged(pins: Iterable[Pin]) -> dict[str, Pin]:
     return found
 
 
-def own_fate(run: Run, save: str) -> Fate | None:  # noqa: PLR0911 - the first rule that applies decides
+def own_fate(run: NameState, save: str) -> SaveFate | None:  # noqa: PLR0911 - the first rule that applies decides
     """The rules that need no other version. A holder checks each request to free against them."""
     commit = run.commits.get(save)
     if run.outdated:
-        return Fate(True, f"its holder {run.outdated} runs megalfs 0.3.0")
+        return SaveFate(True, f"its holder {run.outdated} runs megalfs 0.3.0")
     if save in run.busy:
-        return Fate(True, "it is being written or read")
+        return SaveFate(True, "it is being written or read")
     if save in run.removed:
-        return Fate(False, "it is pruned")
+        return SaveFate(False, "it is pruned")
     if run.is_pinned(save):
-        return Fate(True, "it is pinned")
+        return SaveFate(True, "it is pinned")
     if commit is None:
         return None
     if commit.is_upload:
-        return Fate(True, "it is stored until megalfs prune")
+        return SaveFate(True, "it is stored until megalfs prune")
     if commit.oid in run.revisions:
-        return Fate(True, f"it is the version of @{run.revisions[commit.oid]}")
+        return SaveFate(True, f"it is the version of @{run.revisions[commit.oid]}")
     if run.named is not None and run.named.is_withdrawn and commit.seq <= run.named.seq:
-        return Fate(True, "its name is withdrawn, so only megalfs prune frees it")
+        return SaveFate(True, "its name is withdrawn, so only megalfs prune frees it")
     return None
 
 
-def fates(run: Run, saves: Iterable[str], *, frees_killed: bool = False) -> dict[str, Fate]:
+def fates(run: NameState, saves: Iterable[str], *, frees_killed: bool = False) -> dict[str, SaveFate]:
     """Decides about some saves of a name.
 
     Args:
@@ -117,28 +117,28 @@ def fates(run: Run, saves: Iterable[str], *, frees_killed: bool = False) -> dict
     named, current, last = run.named, run.current, last_checkpoint(run.commits.values())
     kept = {save for each in (current, last) if each is not None for save in each.kept}
 
-    def fate(save: str) -> Fate:  # noqa: PLR0911 - the first rule that applies decides
+    def fate(save: str) -> SaveFate:  # noqa: PLR0911 - the first rule that applies decides
         commit = run.commits.get(save)
         if (found := own_fate(run, save)) is not None:
             return found
         if run.staged and named is not None and not named.is_withdrawn and current is None:
-            return Fate(True, "no machine that answers has the name's version")
+            return SaveFate(True, "no machine that answers has the name's version")
         if current is not None and save == current.best:
-            return Fate(True, "it is the best version")
+            return SaveFate(True, "it is the best version")
         if save in kept:
-            return Fate(True, "keep= asks for it")
+            return SaveFate(True, "keep= asks for it")
         if commit is not None and last is not None:
             return _of_version(commit, last, is_unpinned=save in run.pins)
         if last is not None and int(save.partition("-")[0]) < last.seq:
-            return Fate(False, "it has not committed, and a later save has")
+            return SaveFate(False, "it has not committed, and a later save has")
         if save in run.staged:
-            return Fate(True, "it may have committed")
-        return Fate(not frees_killed, "it has ended without a commit")
+            return SaveFate(True, "it may have committed")
+        return SaveFate(not frees_killed, "it has ended without a commit")
 
     return {save: fate(save) for save in saves}
 
 
-def pruned(run: Run, keep: int) -> dict[str, Fate]:
+def pruned(run: NameState, keep: int) -> dict[str, SaveFate]:
     """What `prune --keep` does with each version. Unfinished uploads do not count towards `keep`."""
     newest_first = sorted(run.commits.values(), key=lambda each: each.order, reverse=True)
     current, last = run.current, last_checkpoint(newest_first)
@@ -152,27 +152,27 @@ def pruned(run: Run, keep: int) -> dict[str, Fate]:
         if not is_waiting(each.channel):
             counted.add(each.oid)
 
-    def fate(commit: Commit) -> Fate:
+    def fate(commit: StoredCommit) -> SaveFate:
         if current is not None and commit.oid == current.oid:
-            return Fate(True, "it is the name's version")
+            return SaveFate(True, "it is the name's version")
         if commit.oid in recent:
-            return Fate(True, "--keep asks for it")
+            return SaveFate(True, "--keep asks for it")
         if commit.oid in run.revisions:
-            return Fate(True, f"it is the version of @{run.revisions[commit.oid]}")
+            return SaveFate(True, f"it is the version of @{run.revisions[commit.oid]}")
         if run.is_pinned(commit.save):
-            return Fate(True, "it is pinned")
+            return SaveFate(True, "it is pinned")
         if commit.save in best:
-            return Fate(True, "it is the best version")
-        return Fate(False, "it is older than the versions that --keep asks for")
+            return SaveFate(True, "it is the best version")
+        return SaveFate(False, "it is older than the versions that --keep asks for")
 
     return {each.save: fate(each) for each in newest_first}
 
 
-def _of_version(commit: Commit, last: Commit, *, is_unpinned: bool) -> Fate:
+def _of_version(commit: StoredCommit, last: StoredCommit, *, is_unpinned: bool) -> SaveFate:
     if last.descends_from(commit):
-        return Fate(False, "it is older than the versions that keep= asks for")
+        return SaveFate(False, "it is older than the versions that keep= asks for")
     if commit.seq <= last.passed:
-        return Fate(False, "a rollback, a fallback or overwrite=True has given it up")
+        return SaveFate(False, "a rollback, a fallback or overwrite=True has given it up")
     if is_unpinned:
-        return Fate(False, "it is unpinned")
-    return Fate(True, RIVAL)
+        return SaveFate(False, "it is unpinned")
+    return SaveFate(True, RIVAL)

@@ -18,7 +18,7 @@ HexOid = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Text = Annotated[str, Meta(max_length=255)]
 
 
-class Commit(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class StoredCommit(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Makes a save a version. The machine that has uploaded, pinned or coordinated the save signs it.
 
     Attributes:
@@ -71,7 +71,7 @@ class Commit(Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The saves that stay, newest first."""
         return self.save, *self.earlier
 
-    def descends_from(self, other: Commit) -> bool:
+    def descends_from(self, other: StoredCommit) -> bool:
         """Whether a version is this one, or an ancestor. All that precedes the listed branches counts as one."""
         if other.save == self.save or other.seq <= self.ancestors.get(other.branch, -1):
             return True
@@ -102,7 +102,7 @@ class Turn(Struct, frozen=True, kw_only=True):
     job: str
     branch: str
     began: int = 0
-    restored: Commit | None = None
+    restored: StoredCommit | None = None
     seen: Named | None = None
 
 
@@ -111,7 +111,7 @@ class Succession(Struct, frozen=True, kw_only=True):
 
     Attributes:
         refusal, remedy: why the job may not, and what helps.
-        earlier, ancestors, passed: for the `Commit`.
+        earlier, ancestors, passed: for the `StoredCommit`.
         best: the ancestor that stays the best version.
     """
 
@@ -128,26 +128,26 @@ def save_id(base_seq: int, nonce: str) -> str:
     return f"{base_seq}-{nonce[:8]}"
 
 
-def newest_of(commits: Iterable[Commit]) -> Commit | None:
+def newest_of(commits: Iterable[StoredCommit]) -> StoredCommit | None:
     """The commit that every machine chooses."""
     return max(commits, key=lambda each: each.order, default=None)
 
 
-def last_checkpoint(commits: Iterable[Commit]) -> Commit | None:
+def last_checkpoint(commits: Iterable[StoredCommit]) -> StoredCommit | None:
     """The newest commit that a job has saved."""
     return newest_of(each for each in commits if not each.is_upload)
 
 
-def overtaken(commits: Iterable[Commit]) -> set[str]:
+def overtaken(commits: Iterable[StoredCommit]) -> set[str]:
     """The uploads that another has replaced without having seen them: both have built on one record."""
-    siblings: dict[tuple[str, int], list[Commit]] = {}
+    siblings: dict[tuple[str, int], list[StoredCommit]] = {}
     for each in sorted(commits, key=lambda each: each.order):
         if each.base is not None:
             siblings.setdefault((each.channel, each.base), []).append(each)
     return {each.save for *earlier, last in siblings.values() for each in earlier if each.oid != last.oid}
 
 
-def named_commit(named: Named | None, commits: Iterable[Commit]) -> Commit | None:
+def named_commit(named: Named | None, commits: Iterable[StoredCommit]) -> StoredCommit | None:
     """The commit of the name's version. Two steps may have equal files, and so one oid."""
     if named is None or named.is_withdrawn:
         return None
@@ -157,7 +157,7 @@ def named_commit(named: Named | None, commits: Iterable[Commit]) -> Commit | Non
 def succession(
     turn: Turn,
     named: Named | None,
-    commits: Sequence[Commit],
+    commits: Sequence[StoredCommit],
     *,
     keep: int,
     overwrite: bool,
@@ -205,7 +205,9 @@ def succession(
     )
 
 
-def versions_meant(revision: str, current: Commit | None, commits: Iterable[Commit]) -> list[Commit]:
+def versions_meant(
+    revision: str, current: StoredCommit | None, commits: Iterable[StoredCommit]
+) -> list[StoredCommit]:
     """The versions that `step-N` or the first digits of an oid stand for, newest first.
 
     A step is looked for among the ancestors of the name's version, since a job may save it again after a rollback.

@@ -10,7 +10,7 @@ SPARES = 8  # the members that are asked together, if a run needs more machines
 RACK_SEARCH_MAX = 32  # a cluster that has another rack shows it among so many
 
 
-class Holder(Struct, frozen=True, kw_only=True):
+class SaveHolder(Struct, frozen=True, kw_only=True):
     """A machine, as one save sees it.
 
     Attributes:
@@ -32,20 +32,20 @@ class Holder(Struct, frozen=True, kw_only=True):
     room: float = math.inf
 
 
-def copies_of(count: int, holders: Iterable[Holder]) -> int:
+def copies_of(count: int, holders: Iterable[SaveHolder]) -> int:
     """The number of machines that have the rarest of `count` files."""
     pairs = {(file, each.host) for each in holders for file in each.files}
     copies = Counter(file for file, _ in pairs)
     return min(copies.values()) if len(copies) >= count else 0
 
 
-def lost_files(files: Iterable[str], holders: Iterable[Holder]) -> list[str]:
+def lost_files(files: Iterable[str], holders: Iterable[SaveHolder]) -> list[str]:
     """The files that no machine has."""
     return sorted(set(files).difference(*(each.files for each in holders)))
 
 
 def place(
-    sizes: Mapping[str, int], holders: Sequence[Holder], copies: int, *, from_outside: bool = False
+    sizes: Mapping[str, int], holders: Sequence[SaveHolder], copies: int, *, from_outside: bool = False
 ) -> dict[str, list[str]]:
     """The files that each key must still fetch. With too few machines, it gives as many copies as there can be.
 
@@ -75,7 +75,7 @@ def place(
 
 
 def _next_holder(
-    ring: Sequence[Holder], chosen: Sequence[int], load: Sequence[int], file: str, size: int, copies: int
+    ring: Sequence[SaveHolder], chosen: Sequence[int], load: Sequence[int], file: str, size: int, copies: int
 ) -> int | None:
     hosts, racks = {ring[at].host for at in chosen}, {ring[at].rack for at in chosen}
     if min(len(hosts), len(racks)) >= copies:
@@ -96,10 +96,10 @@ def _next_holder(
     return min(apart or free, key=rank, default=None)
 
 
-def homes(sizes: Mapping[str, int], holders: Sequence[Holder], copies: int) -> list[str]:
+def homes(sizes: Mapping[str, int], holders: Sequence[SaveHolder], copies: int) -> list[str]:
     """The machines that should get a whole version: those that lack the least of it, then those with the most room."""
 
-    def lacking(holder: Holder) -> int:
+    def lacking(holder: SaveHolder) -> int:
         return sum(
             size for file, size in sizes.items() if file not in holder.files and file not in holder.equal
         )
@@ -111,7 +111,7 @@ def homes(sizes: Mapping[str, int], holders: Sequence[Holder], copies: int) -> l
     return list(by_host.values())[:copies]
 
 
-def wants_more(holders: Sequence[Holder], copies: int, asked: int) -> bool:
+def wants_more(holders: Sequence[SaveHolder], copies: int, asked: int) -> bool:
     """Whether a save should ask more members for copies, after so many beyond its job and the run's holders."""
     takers = [each for each in holders if each.takes]
     if len({each.host for each in takers}) < copies:
