@@ -30,7 +30,7 @@ UNCHANGED_MAX = 8  # versions that a round checks although no file and no record
 CHECK_NOW_S_MAX = 2.0  # `keep` does not wait for the rest of a longer check or lookup
 
 
-class Checks:
+class VersionChecks:
     """Marks a version that has lost files, so that the next plan fetches them again."""
 
     def __init__(self, store: Store, now: Callable[[], float], ledger: Ledger, tasks: Tasks) -> None:

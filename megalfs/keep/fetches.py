@@ -28,11 +28,11 @@ from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.options import PullOptions, with_staged
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError, SpaceError
-from megalfs.keep.checks import Checks
-from megalfs.keep.core.keep import HUB_NAMES, Plan, Version
+from megalfs.keep.checks import VersionChecks
+from megalfs.keep.core.keep import HUB_NAMES, KeepPlan, Version
 from megalfs.keep.following import Following
 from megalfs.keep.ledger import Ledger
-from megalfs.keep.links import Links
+from megalfs.keep.links import NameLinks
 from megalfs.keep.overtaking import continues, until_pointless
 from megalfs.keep.partials import take_partials
 from megalfs.keep.stagings import Stagings
@@ -54,7 +54,7 @@ def sources_of(now: Snapshot) -> ByteSources:
     return ByteSources(now.bytes_origin, now.bytes_fetched - now.bytes_origin, now.bytes_reused)
 
 
-class Fetch(Struct):
+class VersionFetch(Struct):
     """One version that is being fetched."""
 
     version: Version
@@ -80,7 +80,7 @@ class Fetch(Struct):
         return self.pulls.snapshot().bytes_fetched
 
 
-class Fetches:
+class VersionFetches:
     """The running, waiting and failed fetches of one node."""
 
     def __init__(
@@ -89,8 +89,8 @@ class Fetches:
         ledger: Ledger,
         following: Following,
         stagings: Stagings,
-        checks: Checks,
-        links: Links,
+        checks: VersionChecks,
+        links: NameLinks,
         tasks: Tasks,
         let_one_go: Callable[[Version, Need], Awaitable[bool]],
     ) -> None:
@@ -106,7 +106,7 @@ class Fetches:
         self._links = links
         self._tasks = tasks
         self._let_one_go = let_one_go
-        self.running: dict[str, Fetch] = {}  # by path
+        self.running: dict[str, VersionFetch] = {}  # by path
         self.failures: dict[str, tuple[MegalfsError, float]] = {}
         """The error and retry time of each failed version, by path."""
         self._to_fetch: deque[Version] = deque()  # from the latest plan
@@ -123,7 +123,7 @@ class Fetches:
             and (path not in self.failures or fetch.taken())
         }
 
-    def follow(self, plan: Plan) -> None:
+    def follow(self, plan: KeepPlan) -> None:
         """Starts the fetches that a plan wants, and stops the others."""
         self._wanted = wanted = {version.path for version in plan.fetch}
         for path, fetch in self.running.items():
@@ -142,7 +142,7 @@ class Fetches:
         )
         self._fetch_more()
 
-    async def _give_way(self, fetch: Fetch) -> None:
+    async def _give_way(self, fetch: VersionFetch) -> None:
         if fetch.record is not None:
             newest = partial(self._following.newest.get, fetch.version.name)
             await until_pointless(self._node.now, fetch.record, newest=newest, progress=fetch.pulls.snapshot)
@@ -156,7 +156,7 @@ class Fetches:
                 del self.failures[path]
                 self._ledger.wake.set()
 
-    def stop(self, fetch: Fetch) -> None:
+    def stop(self, fetch: VersionFetch) -> None:
         """Stops an unwanted fetch. A Hub model's fetch first completes the files that clients read from it."""
         is_read = any(
             pull.is_read and oid in fetch.reserved for oid, pull in joinable_pulls(self._node).items()
@@ -193,7 +193,7 @@ class Fetches:
         task = self._tasks.start(self._pull(version, pulls, contents))
         signed = self._following.newest.get(version.name)
         record = signed if signed is not None and str(signed.record.oid) == version.oid else None
-        self.running[version.path] = Fetch(version, pulls, task, since=self._node.now(), record=record)
+        self.running[version.path] = VersionFetch(version, pulls, task, since=self._node.now(), record=record)
 
     async def _pull(self, version: Version, pulls: PullSet, contents: dict[Oid, bytes]) -> None:
         name, started = version.name.rpartition("/")[2], self._node.now()
@@ -212,7 +212,7 @@ class Fetches:
             names = Names(self._node.naming, self._node.settings.sources)
             await pulls.run([str(link)], names)
             for unused in self.running[version.path].taken_over:
-                with contextlib.suppress(OSError):
+                with contextlib.suppress(OSError):  # the fetch has resumed it, under another name
                     await asyncio.to_thread(unused.unlink)
             await self._check_model(version)
             await follower.fetched(version)
@@ -287,7 +287,7 @@ class Fetches:
             and not is_wanted
             and not await asyncio.to_thread(Path(version.path).exists)
         ):
-            with contextlib.suppress(MegalfsError, OSError):
+            with contextlib.suppress(MegalfsError, OSError):  # gc forgets it later
                 await asyncio.to_thread(self._node.store.records.forget, Oid.parse(version.oid))
 
     async def _admit(self, version: Version, sizes: Mapping[Oid, int]) -> None:
@@ -348,7 +348,7 @@ class Fetches:
                 else:
                     return needed, own
 
-    async def _room_beside(self, directory: str, beside: Sequence[Fetch], needed: Need) -> Room:
+    async def _room_beside(self, directory: str, beside: Sequence[VersionFetch], needed: Need) -> Room:
         """The space that running fetches leave. They are measured only if an estimate leaves less than `needed`.
 
         The estimate counts a preallocated partial twice. So does a measurement during which the partial appears.

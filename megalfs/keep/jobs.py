@@ -101,7 +101,7 @@ class JobAnswers:
         return [each for each in known if now < each.at + REMEMBERED_S]
 
 
-class Jobs:
+class JobPins:
     """A machine's side: pins the subscriptions of jobs."""
 
     def __init__(

@@ -4,8 +4,8 @@
 new record or any other change, the plan is rebuilt from the state on disk. So a step that failed or was killed is
 simply planned again.
 
-The keeper itself plans and removes. `Links`, `Fetches` and `Checks` do the other steps on the notes in the `Ledger`.
-`Reports` reads them all, and `KeepRoutes` takes the requests of commands.
+The keeper itself plans and removes. `NameLinks`, `VersionFetches` and `VersionChecks` do the other steps on the notes
+in the `Ledger`. `KeptReports` reads them all, and `KeepRoutes` takes the requests of commands.
 """
 
 import asyncio
@@ -30,18 +30,18 @@ from megalfs.engine.protocol.orders import Machine
 from megalfs.engine.pull.blob.ranges import range_of_peers
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError
-from megalfs.keep.checks import Checks
+from megalfs.keep.checks import VersionChecks
 from megalfs.keep.chunks import ChunkRoute
 from megalfs.keep.copies import LastCopies
-from megalfs.keep.core.keep import Plan, Version, by_location, settle, with_newest
+from megalfs.keep.core.keep import KeepPlan, Version, by_location, settle, with_newest
 from megalfs.keep.core.ordered import is_ordered_now, last_gc, ordered_names
-from megalfs.keep.fetches import Fetches
+from megalfs.keep.fetches import VersionFetches
 from megalfs.keep.following import Following
-from megalfs.keep.jobs import Jobs
+from megalfs.keep.jobs import JobPins
 from megalfs.keep.leases import Leases
 from megalfs.keep.ledger import Ledger, plan_of
-from megalfs.keep.links import Links
-from megalfs.keep.reports import Reports
+from megalfs.keep.links import NameLinks
+from megalfs.keep.reports import KeptReports
 from megalfs.keep.rereading import Rereading
 from megalfs.keep.routes import KeepRoutes
 from megalfs.keep.stagings import Stagings
@@ -80,8 +80,8 @@ class Keeper:
         self._former = by_location(ledger.notes.versions).keys() - by_location(ledger.subscriptions())
         self._stagings = stagings = Stagings(node, ledger, access.hub.proxies, tasks, self._find_room)
         self._following = following = Following(node, access, ledger, stagings)
-        self._checks = checks = Checks(node.store, node.now, ledger, tasks)
-        self._links = links = Links(
+        self._checks = checks = VersionChecks(node.store, node.now, ledger, tasks)
+        self._links = links = NameLinks(
             lambda: node.settings,
             node.now,
             ledger,
@@ -91,11 +91,13 @@ class Keeper:
             self._is_ordered_now,
         )
         self._leases = leases = Leases(ledger, following)
-        self._jobs = Jobs(node.naming, node.now, ledger, following, tasks)
-        self._fetches = fetches = Fetches(
+        self._jobs = JobPins(node.naming, node.now, ledger, following, tasks)
+        self._fetches = fetches = VersionFetches(
             node, ledger, following, stagings, checks, links, tasks, self._let_one_go
         )
-        reports = Reports(node.now, ledger, following, checks, links, fetches, jobs=self._jobs, leases=leases)
+        reports = KeptReports(
+            node.now, ledger, following, checks, links, fetches, jobs=self._jobs, leases=leases
+        )
         self._last_copies = LastCopies(node, ledger, tasks, self._machine)
         self._routes = KeepRoutes(
             settings=lambda: node.settings,
@@ -209,12 +211,12 @@ class Keeper:
         await asyncio.sleep(min(LOOK_S, REST_SHARE * (time.thread_time() - cpu_s)))  # no wake ends this rest
         return pause_s
 
-    async def _arrange(self) -> Plan:
+    async def _arrange(self) -> KeepPlan:
         """Makes a plan from the subscriptions and the local versions, and carries it out."""
         async with self._planning:
             return await self._carry_out()
 
-    async def _carry_out(self) -> Plan:
+    async def _carry_out(self) -> KeepPlan:
         now = time.time()  # noqa: TID251 - compared with dates of publishers and of subscriptions
         locked = await self._leases.locked(now)
         before = self._ledger.notes.subscriptions, self._ledger.notes.versions
@@ -251,7 +253,7 @@ class Keeper:
             raise failure
         return plan
 
-    def _plan(self, now: float) -> Plan:
+    def _plan(self, now: float) -> KeepPlan:
         notes = self._ledger.notes
         return plan_of(
             notes,

@@ -13,7 +13,7 @@ from megalfs.engine.swarm.last_answers import LastAnswers
 from megalfs.engine.swarm.troubles import Troubles
 from megalfs.errors import MegalfsError
 from megalfs.keep.configured import configured_names
-from megalfs.keep.core.keep import Location, Plan, Subscription, Version, decide
+from megalfs.keep.core.keep import KeepPlan, Location, Subscription, Version, decide
 from megalfs.keep.core.ordered import after_leaving, not_covered
 from megalfs.keep.versions import KeepRecords
 
@@ -126,7 +126,7 @@ def plan_of(
     finishing: Collection[str] = (),
     withdrawn: Collection[str] = (),
     former: Collection[Location] = (),
-) -> Plan:
+) -> KeepPlan:
     """Applies `decide` to a root's notes. Only a running node knows the last three arguments."""
     states = [each.serving for each in notes.subscriptions if each.serving is not None]
     states += [each.last for each in notes.servers]

@@ -19,10 +19,10 @@ from megalfs.config import Settings
 from megalfs.engine.disk.mounts import MountHangError, watched
 from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError
-from megalfs.keep.checks import Checks
-from megalfs.keep.core.keep import Location, Plan, Version, channel_locations, without_channel
+from megalfs.keep.checks import VersionChecks
+from megalfs.keep.core.keep import KeepPlan, Location, Version, channel_locations, without_channel
 from megalfs.keep.core.lease import is_of_run
-from megalfs.keep.core.loading import Wait
+from megalfs.keep.core.loading import LoadWait
 from megalfs.keep.hook import HookRunner, StepOf
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.loads import Loads
@@ -31,7 +31,7 @@ from megalfs.keep.versions import Hook, changed_links, lead_to, without_rivals
 WAITING_S = 1.0  # between the looks at a switch that waits
 
 
-class Links:
+class NameLinks:
     """The links of this machine's kept names."""
 
     def __init__(
@@ -39,8 +39,8 @@ class Links:
         settings: Callable[[], Settings],
         now: Callable[[], float],
         ledger: Ledger,
-        checks: Checks,
-        plan: Callable[[float], Plan],
+        checks: VersionChecks,
+        plan: Callable[[float], KeepPlan],
         step_of: StepOf,
         is_ordered_now: Callable[[Version], bool],
     ) -> None:
@@ -59,7 +59,7 @@ class Links:
         """The names whose path is occupied by something else."""
         self.linked: dict[Location, str] | None = None
         """The path of the version that each name leads to. None until the links were first checked."""
-        self.waiting: dict[Location, tuple[float, Wait]] = {}
+        self.waiting: dict[Location, tuple[float, LoadWait]] = {}
         """Since when each link waits for programs that may be loading its old version, and why."""
         self._hurried: set[Location] = set()  # these wait no longer
         self.loads = Loads(settings, now)
@@ -101,7 +101,7 @@ class Links:
             await self.loads.watch(set(filter(None, (linked | changed).values())), is_start=True)
         # Before any program can come through a new link.
         await self.loads.watch({*linked.values(), *filter(None, changed.values())})
-        waiting: dict[Location, Wait] = {}
+        waiting: dict[Location, LoadWait] = {}
         if changed:
             must_wait = partial(self._must_wait, waiting)
             await asyncio.to_thread(lambda: [must_wait(at, old, links[at]) for at, old in changed.items()])
@@ -125,7 +125,7 @@ class Links:
             await self._ledger.try_write()
 
     def _must_wait(
-        self, waiting: dict[Location, Wait], location: Location, old: str, version: Version | None
+        self, waiting: dict[Location, LoadWait], location: Location, old: str, version: Version | None
     ) -> bool:
         """Whether a link must stay on its `old` version for now. If so, adds it to `waiting`. Blocks."""
         if version is None or location in self._hurried or (wait := self.loads.wait(old)) is None:
@@ -140,7 +140,7 @@ class Links:
         self,
         links: Mapping[Location, Version | None],
         changed: Mapping[Location, str],
-        waiting: dict[Location, Wait],
+        waiting: dict[Location, LoadWait],
     ) -> dict[Location, MegalfsError]:
         """Changes links, and returns the failures. Hooks are saved first, so that they run after a crash too.
 

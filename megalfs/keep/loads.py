@@ -21,7 +21,7 @@ from msgspec import Struct
 from megalfs.engine.disk.open_files import is_any_open, is_closed
 from megalfs.engine.disk.own_opens import count_opens, forget_opens, own_files_below, take_own_open
 from megalfs.engine.net.threads import in_daemon_thread
-from megalfs.keep.core.loading import Loading, Wait
+from megalfs.keep.core.loading import Loading, LoadWait
 from megalfs.keep.link_uses import time_uses, was_followed
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class Loads:
         finally:
             hooks.remove(link)
 
-    def wait(self, path: str) -> Wait | None:
+    def wait(self, path: str) -> LoadWait | None:
         """How long a link must still lead to a version; None if it may move."""
         if (watched := self._versions.get(path)) is None:
             return None

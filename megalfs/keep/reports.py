@@ -13,7 +13,7 @@ from megalfs.engine.names.lookup import WithdrawnError
 from megalfs.engine.protocol.health import SERVERS_MAX, Keeping, Kept
 from megalfs.engine.protocol.revisions import chooses_version
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
-from megalfs.keep.checks import Checks
+from megalfs.keep.checks import VersionChecks
 from megalfs.keep.core.keep import (
     ID_DIGITS,
     Location,
@@ -24,18 +24,18 @@ from megalfs.keep.core.keep import (
     has_publisher,
     typed_name,
 )
-from megalfs.keep.fetches import Fetches, sources_of
+from megalfs.keep.fetches import VersionFetches, sources_of
 from megalfs.keep.follower import Silence
 from megalfs.keep.following import Following
-from megalfs.keep.jobs import Jobs
+from megalfs.keep.jobs import JobPins
 from megalfs.keep.leases import Leases
 from megalfs.keep.ledger import Ledger
-from megalfs.keep.links import Links
+from megalfs.keep.links import NameLinks
 
 ALONE = "no tracker has answered, so other machines of the job may have another version"
 
 
-class Reports:
+class KeptReports:
     """Derives the states from the other parts of the keeper."""
 
     def __init__(
@@ -43,11 +43,11 @@ class Reports:
         now: Callable[[], float],
         ledger: Ledger,
         following: Following,
-        checks: Checks,
-        links: Links,
-        fetches: Fetches,
+        checks: VersionChecks,
+        links: NameLinks,
+        fetches: VersionFetches,
         *,
-        jobs: Jobs,
+        jobs: JobPins,
         leases: Leases,
     ) -> None:
         self._now = now

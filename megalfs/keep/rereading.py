@@ -135,7 +135,7 @@ class Rereading:
 async def _is_sound(oid: Oid, place: Place, rate: float) -> bool:
     """False if an unchanged file has other bytes than its blob, or cannot be read. Other checks see to changed ones."""
     try:
-        reading = await asyncio.to_thread(_Reading, place.path)
+        reading = await asyncio.to_thread(_UncachedHash, place.path)
     except OSError, ChangedError:
         return True
     with closing(reading):
@@ -149,7 +149,7 @@ async def _is_sound(oid: Oid, place: Place, rate: float) -> bool:
     return reading.hasher.digest() == oid.raw
 
 
-class _Reading:
+class _UncachedHash:
     """Hashes a file past the page cache, which may have good bytes where the disk has not. Methods block."""
 
     def __init__(self, path: Path) -> None:

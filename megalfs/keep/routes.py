@@ -17,7 +17,7 @@ from megalfs.engine.node.http.guard import NEEDS_TOKEN, Guard
 from megalfs.engine.node.http.local_routes import LocalRoute, json_route
 from megalfs.engine.protocol.health import Kept
 from megalfs.engine.protocol.signing import SigningKey
-from megalfs.keep.checks import CHECK_NOW_S_MAX, Checks
+from megalfs.keep.checks import CHECK_NOW_S_MAX, VersionChecks
 from megalfs.keep.copies import LastCopies, refusal_of
 from megalfs.keep.core.keep import (
     Location,
@@ -29,12 +29,12 @@ from megalfs.keep.core.keep import (
 )
 from megalfs.keep.core.lease import FOLLOW_PATH, LAST_RUN, FollowAnswer, FollowRequest
 from megalfs.keep.core.ordered import FORMER
-from megalfs.keep.fetches import Fetches
+from megalfs.keep.fetches import VersionFetches
 from megalfs.keep.following import Following
 from megalfs.keep.leases import Leases
 from megalfs.keep.ledger import Ledger
-from megalfs.keep.links import Links
-from megalfs.keep.reports import Reports
+from megalfs.keep.links import NameLinks
+from megalfs.keep.reports import KeptReports
 from megalfs.keep.versions import spelled_as, usage
 from megalfs.syntax.hostport import HostPort
 
@@ -72,10 +72,10 @@ class KeepRoutes:
         own_addresses: Callable[[], tuple[HostPort, ...]],
         ledger: Ledger,
         following: Following,
-        checks: Checks,
-        links: Links,
-        fetches: Fetches,
-        reports: Reports,
+        checks: VersionChecks,
+        links: NameLinks,
+        fetches: VersionFetches,
+        reports: KeptReports,
         leases: Leases,
         last_copies: LastCopies,
         tasks: Tasks,

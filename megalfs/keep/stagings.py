@@ -35,7 +35,7 @@ STAGED = ".staged"
 _DROPPED = "the subscription was dropped"
 
 
-class _Staged(Struct):
+class _StagedName(Struct):
     """One name."""
 
     place: Version
@@ -62,7 +62,7 @@ class Stagings:
         self._proxies = proxies
         self._tasks = tasks
         self._make_room = make_room
-        self._staged: dict[str, _Staged] = {}
+        self._staged: dict[str, _StagedName] = {}
 
     def open(self, name: str, catalog: Catalog) -> Staging:
         """A staging for `run`. From now on, `end` removes the name's files, also those of an earlier process."""
@@ -70,7 +70,7 @@ class Stagings:
             directories = (each.directory for each in self._ledger.subscriptions() if each.name == name)
             directory = next(directories, self._ledger.directory)
             place = Version(name=name, directory=directory, oid=STAGED, kind="tree", key="", seq=0)
-            self._staged[name] = _Staged(place)
+            self._staged[name] = _StagedName(place)
         return Staging(self._node, PullOptions(proxies=self._proxies), catalog.link, typed_name(name))
 
     async def run(self, name: str, staging: Staging, listing: Listing) -> list[TreeEntry]:
@@ -95,7 +95,7 @@ class Stagings:
     def end(self, name: str) -> None:
         """Stops the staging of a name, and removes its files."""
 
-        async def end(staged: _Staged) -> None:
+        async def end(staged: _StagedName) -> None:
             await stop_all([staged.work])
             if name not in self._staged:
                 await asyncio.to_thread(self._clear, staged.place)
@@ -128,7 +128,7 @@ class Stagings:
             state, state="fetching", code=0, bytes=now.bytes_total, done=now.bytes_verified, rate=rate
         )
 
-    async def _stage(self, staged: _Staged, staging: Staging, listing: Listing) -> list[TreeEntry]:
+    async def _stage(self, staged: _StagedName, staging: Staging, listing: Listing) -> list[TreeEntry]:
         def sizes() -> dict[Oid, int]:
             return {
                 staging.presumed(e) or Oid(e.foreign_id or bytes(32)): e.size or 0 for e in listing.entries

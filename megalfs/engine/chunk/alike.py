@@ -29,7 +29,7 @@ _WRAPPERS = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped
 _NUMBER = re.compile(r"[0-9]+\Z")
 
 
-class Version(NamedTuple):
+class TensorBlob(NamedTuple):
     """A blob and its known tensors, in file order."""
 
     oid: Oid
@@ -67,7 +67,7 @@ def _common_end(one: str, other: str) -> int:
 class Alike:
     """The places of one blob's tensors in its bases. Each is chosen when it is first needed. Not thread-safe."""
 
-    def __init__(self, blob: Version, bases: Sequence[Version]) -> None:
+    def __init__(self, blob: TensorBlob, bases: Sequence[TensorBlob]) -> None:
         """
         Args:
             bases: the likeliest first.

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from megalfs import on_disk
-from megalfs.engine.chunk.alike import Alike, Shift, Version
+from megalfs.engine.chunk.alike import Alike, Shift, TensorBlob
 from megalfs.engine.disk.files import pread_into
 from megalfs.engine.formats.checkpoints import tensors_in
 from megalfs.errors import MegalfsError
@@ -82,15 +82,17 @@ class Bases:
             if (alike := self._alike) is None:
                 manifest = self._manifest
                 tensors = manifest.tensors or tensors_in(partial(os.pread, fd), manifest.size)
-                alike = self._alike = Alike(Version(manifest.oid, manifest.size, tensors), self._versions())
+                alike = self._alike = Alike(
+                    TensorBlob(manifest.oid, manifest.size, tensors), self._versions()
+                )
             return alike.find(offset, size, partial(self._differing, fd))
 
-    def _versions(self) -> list[Version]:
+    def _versions(self) -> list[TensorBlob]:
         versions = []
         for oid in self.oids:
             with suppress(MegalfsError, OSError):
                 if (opened := self._opened(oid)) is not None:
-                    versions.append(Version(oid, opened.size, self._catalogue.tensors_of(opened)))
+                    versions.append(TensorBlob(oid, opened.size, self._catalogue.tensors_of(opened)))
         return versions
 
     def _differing(self, fd: int, offset: int, size: int, shift: Shift) -> float:

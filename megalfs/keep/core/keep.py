@@ -177,7 +177,7 @@ class VersionFate(Struct, frozen=True):
     until: float | None = None
 
 
-class Plan(Struct, frozen=True):
+class KeepPlan(Struct, frozen=True):
     """The actions that `decide` chose.
 
     Attributes:
@@ -293,7 +293,7 @@ def decide(
     former: Collection[Location] = (),
     fixed: Collection[str] = (),
     served: Collection[str] = (),
-) -> Plan:
+) -> KeepPlan:
     """Makes a plan from the results of `settle` and `with_newest`.
 
     Args:
@@ -333,7 +333,7 @@ def decide(
                 )
             fates[version] = fate or _fate_of_unneeded(version, stock, earlier, graced, is_in_use=is_in_use)
     spare = [version for version, fate in fates.items() if fate.action == "spare"]
-    return Plan(
+    return KeepPlan(
         fetch=tuple(version for stock in stocks.values() for version in stock.lacking),
         links=links,
         drop=tuple(version for version, fate in fates.items() if fate.action == "drop"),

@@ -18,7 +18,7 @@ SETTLE_S = 10.0
 SMALL_BYTES_MAX = 64 << 20  # a larger file is taken for weights, whatever its suffix
 
 
-class Wait(Struct, frozen=True):
+class LoadWait(Struct, frozen=True):
     """Until when a path stays if nothing else is opened, and why."""
 
     until: float
@@ -63,12 +63,12 @@ class Loading:
             if not self.held[path]:
                 self._in_use.remove(path)
 
-    def wait(self, *, wait_s: float, own: Mapping[str, int]) -> Wait:
+    def wait(self, *, wait_s: float, own: Mapping[str, int]) -> LoadWait:
         """Applies the rule. `own` says how often the node has each file open."""
         if why := self._unfinished(own):
-            return Wait(self._opened_at + wait_s, why)
+            return LoadWait(self._opened_at + wait_s, why)
         settled_at = max(self._opened_at, self._closed_at) + SETTLE_S
-        return Wait(min(settled_at, self._opened_at + wait_s), "has just read it")
+        return LoadWait(min(settled_at, self._opened_at + wait_s), "has just read it")
 
     def _unfinished(self, own: Mapping[str, int]) -> str:
         """Why a load may go on after a long pause; "" if it seems complete."""

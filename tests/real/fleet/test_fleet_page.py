@@ -13,7 +13,7 @@ from machines import lan
 from msgspec.structs import replace
 from processes import Megalfs, ask, free_port
 
-from megalfs.engine.protocol.health import ByteSources, Disk, Kept
+from megalfs.engine.protocol.health import ByteSources, Disk, Kept, ServerReport
 from megalfs.fleet.core.machines import MachineState, SavedReport
 
 __all__ = ["lan"]
@@ -45,9 +45,10 @@ def test_the_page_shows_idle_members_versions_sources_and_what_a_slow_machine_wa
     fetching = replace(
         ready, have=1, have_version="aaaaaaaaaaaa", state="fetching", bytes=9000, done=10, rate=1000
     )
+    servers = ServerReport("c" * 12, "failed", why="it exited with 1"), ServerReport("d" * 12, "starting")
     kept = {
         "idle": (),
-        "canary": (replace(ready, name="m@canary", have_version="cccccccccccc"),),
+        "canary": (replace(ready, name="m@canary", have_version="cccccccccccc", servers=servers),),
         "done": (replace(ready, have_version="bbbbbbbbbbbb", sources=ByteSources(2048, 3072, 4096)),),
         "quick1": (fetching,),
         "quick2": (fetching,),
@@ -62,6 +63,8 @@ def test_the_page_shows_idle_members_versions_sources_and_what_a_slow_machine_wa
     for text in ("keeps nothing", "m bbbbbbbbbbbb", "m aaaaaaaaaaaa", "it waits for its disk"):
         assert text in page.text
     assert "came from: outside 2.0 KiB, neighbours 3.0 KiB, own disk 4.0 KiB" in page.text
+    for text in ("it exited with 1", f"m@canary {'d' * 12}", "starting"):
+        assert text in page.text
     assert "canary: follows m@canary" in page.markup
     assert not page.faults
 

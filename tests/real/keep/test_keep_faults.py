@@ -532,7 +532,7 @@ async def test_a_rollback_links_no_moved_version_before_its_check(site, monkeypa
     async with site.gpu(keep_versions=2):
         earlier, _ = [await site.release(text) for text in ("one", "two")]
     (earlier / "x").unlink()
-    monkeypatch.setattr("megalfs.keep.checks.Checks.run", lambda _: asyncio.Event().wait())
+    monkeypatch.setattr("megalfs.keep.checks.VersionChecks.run", lambda _: asyncio.Event().wait())
     async with site.gpu(keep_dir=str(shutil.move("kept", Path("new").absolute())), keep_versions=2):
         await site.release("one")
         assert read("new/m/x") == "one"
