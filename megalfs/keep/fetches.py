@@ -36,7 +36,7 @@ from megalfs.keep.links import NameLinks
 from megalfs.keep.overtaking import continues, until_pointless
 from megalfs.keep.partials import take_partials
 from megalfs.keep.stagings import Stagings
-from megalfs.keep.versions import Need, Room, check_model, free_space, make_read_only, missing_bytes
+from megalfs.keep.versions import Need, SpaceLeft, check_model, free_space, make_read_only, missing_bytes
 from megalfs.syntax.node_key import NodeKey
 
 if TYPE_CHECKING:
@@ -348,13 +348,13 @@ class VersionFetches:
                 else:
                     return needed, own
 
-    async def _room_beside(self, directory: str, beside: Sequence[VersionFetch], needed: Need) -> Room:
+    async def _room_beside(self, directory: str, beside: Sequence[VersionFetch], needed: Need) -> SpaceLeft:
         """The space that running fetches leave. They are measured only if an estimate leaves less than `needed`.
 
         The estimate counts a preallocated partial twice. So does a measurement during which the partial appears.
         """
         quota = self._node.settings.keep_quota if directory == self._ledger.directory else None
-        room = Room(0, None)
+        room = SpaceLeft(0, None)
         for is_measured in (False, True, True):
             others = [
                 (await asyncio.to_thread(self._need, each.version, each.reserved), 0)

@@ -181,7 +181,9 @@ def version_with(root: Root, paths: Iterable[Path]) -> Version | None:
     """A kept version that is or contains one of the paths, and that its name still links to."""
     linked = (each for each in recorded_versions(root) if each.left_at is None)
     versions = {indexed_path(each): each for each in linked if not hangs(each.directory)}
-    for path in map(real_path, paths) if versions else ():
+    if not versions:
+        return None
+    for path in map(real_path, paths):
         if found := versions.keys() & {path, *path.parents}:
             return versions[found.pop()]
     return None
@@ -335,7 +337,7 @@ def is_whole(store: Store, version: Version) -> bool:
             return False
         if _has_all_files(store, version):
             return True
-        with suppress(FileNotFoundError):
+        with suppress(FileNotFoundError):  # it was removed meanwhile
             os.statvfs(version.path)  # raises if the disk fails; `stat` may come from the kernel's cache
     return False
 
@@ -425,7 +427,7 @@ def has_other_record(version: Version, others: Collection[Version]) -> bool:
     """Whether another record names the same files: through a symlink or a bind mount."""
     for other in others:
         if (other.name, other.oid) == (version.name, version.oid) and not hangs(other.directory):
-            with suppress(OSError):
+            with suppress(OSError):  # a directory that is gone shares no files
                 if Path(other.path).parent.samefile(Path(version.path).parent):
                     return True
     return False
@@ -433,7 +435,7 @@ def has_other_record(version: Version, others: Collection[Version]) -> bool:
 
 def is_open(version: Version, others: Collection[Version]) -> bool:
     """Whether a program has opened or mapped a file that only this version has, or has locked the version."""
-    with suppress(OSError), ExitStack() as stack:
+    with suppress(OSError), ExitStack() as stack:  # it is gone, or its file system has no locks
         stack.callback(os.close, fd := os.open(version.path, os.O_RDONLY | os.O_NONBLOCK))
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -447,9 +449,13 @@ def own_files(version: Version, others: Collection[Version]) -> dict[Inode, Path
     with using(version.path):
         files = list(stats_below(Path(version.path))) if on_disk.exists(Path(version.path)) else []
     shared: set[Inode] = set()
-    for other in others if any(found.st_nlink > 1 for _, found in files) else ():
-        with suppress(MegalfsError), using(other.path):
-            shared.update(_inode(found) for _, found in stats_below(Path(other.path)))
+    if any(found.st_nlink > 1 for _, found in files):
+        for other in others:
+            with (
+                suppress(MegalfsError),
+                using(other.path),
+            ):  # its disk fails, so it shares nothing with this one
+                shared.update(_inode(found) for _, found in stats_below(Path(other.path)))
     return {_inode(found): path for path, found in files if _inode(found) not in shared}
 
 
@@ -471,7 +477,7 @@ def remove_version(store: Store, version: Version) -> None:
             each.unlink(missing_ok=True)
         _save_originals(store, version)
         _drop_root_copies(store, version)
-    with suppress(NotFoundError, UsageError):
+    with suppress(NotFoundError, UsageError):  # the store may have no record of it
         remove(store, indexed_path(version), HUB_CLIENTS, is_forced=True)
     forget_versions(store.root, indexed_path(version))
     with map_os_errors(f"cannot remove {str(path)!r}"):
@@ -519,11 +525,12 @@ def _save_originals(store: Store, version: Version) -> None:
 def _drop_root_copies(store: Store, version: Version) -> None:
     """The root has copies of a Hub model's small files. They go with the last version, even if a cache has them too."""
     path = indexed_path(version)
-    copies = set(store.in_root()) if version.name.startswith(HUB_NAMES) else set()
+    if not version.name.startswith(HUB_NAMES) or not (copies := set(store.in_root())):
+        return
     arrived = copies.intersection(oid for _, oid in store.index.below(path))
-    awaited = (copies - arrived) & _listed(store, version) if copies else set()
-    for other in recorded_versions(store.root) if awaited else ():
-        if not other.is_whole and other.path != version.path:
+    awaited = (copies - arrived) & _listed(store, version)
+    for other in recorded_versions(store.root):
+        if awaited and not other.is_whole and other.path != version.path:
             awaited -= _listed(store, other)
     for blob in store.blobs(arrived | awaited):
         kept = [each.path for each in blob.places if VERSIONS in each.path.parts]
@@ -536,7 +543,9 @@ def _drop_root_copies(store: Store, version: Version) -> None:
 def _listed(store: Store, version: Version) -> set[Oid]:
     """The tree and the files of a version. The files are unknown until the tree is stored."""
     tree = Oid.parse(version.oid)
-    return {tree, *(oid for _, oid in (_files(store, version) if store.holds(tree) else ()))}
+    if not store.holds(tree):
+        return {tree}
+    return {tree, *(oid for _, oid in _files(store, version))}
 
 
 # Disk space.
@@ -549,16 +558,16 @@ class Need(Struct, frozen=True):
     quota: int = 0
 
 
-class Room(Struct, frozen=True):
+class SpaceLeft(Struct, frozen=True):
     """The space left for a directory of models, in bytes."""
 
     free: int
     quota: int | None
 
-    def without(self, reserved: Need, *, taken: int) -> Room:
+    def without(self, reserved: Need, *, taken: int) -> SpaceLeft:
         """The space left beside a running fetch, which has already written `taken` bytes."""
         quota = None if self.quota is None else self.quota - max(0, reserved.quota - taken)
-        return Room(self.free - max(0, reserved.disk - taken), quota)
+        return SpaceLeft(self.free - max(0, reserved.disk - taken), quota)
 
     def shortfall(self, need: Need) -> Need:
         """The bytes that must be freed for the files to fit."""
@@ -579,10 +588,11 @@ def worth_removing(
 ) -> list[Version]:
     """The unneeded versions that make room in a directory. Whole ones stay if all together would free too little."""
     directories = {directory}
-    for other in {each.directory for each in unneeded} if shortfall.quota <= 0 else ():
-        with suppress(OSError):
-            if Path(other).stat().st_dev == Path(directory).stat().st_dev:
-                directories.add(other)
+    if shortfall.quota <= 0:  # a version in another directory frees none of the quota
+        for other in {each.directory for each in unneeded}:
+            with suppress(OSError):  # a directory that is gone frees nothing
+                if Path(other).stat().st_dev == Path(directory).stat().st_dev:
+                    directories.add(other)
     chosen = [each for each in unneeded if each.directory in directories]
     if not chosen:
         return []
@@ -602,11 +612,11 @@ def usage(versions: Iterable[Version]) -> dict[Inode, int]:
     }
 
 
-def free_space(disk: Disk, *, quota: int | None) -> Room:
+def free_space(disk: Disk, *, quota: int | None) -> SpaceLeft:
     """The available space, minus a reserve of a twentieth of the disk."""
     left = None if quota is None else max(0, quota - disk.ours)
     small = min(disk.free // FREE_SHARE_MIN, SMALL_NEED_BYTES)
-    return Room(max(small, disk.free - disk.total // FREE_SHARE_MIN), left)
+    return SpaceLeft(max(small, disk.free - disk.total // FREE_SHARE_MIN), left)
 
 
 def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> int:
@@ -627,7 +637,7 @@ def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> i
 
 def _begun(store: Store, path: Path) -> int:
     """The disk usage of a partial. 0 for a finished file, which no longer counts as missing."""
-    with suppress(FileNotFoundError):
+    with suppress(FileNotFoundError):  # the fetch has just renamed it
         return 0 if store.at(path) is not None else path.lstat().st_blocks * 512
     return 0
 
