@@ -25,9 +25,13 @@ from megalfs.syntax.hostport import HostPort
 
 
 @asynccontextmanager
-async def hub_node(directory: Path, upstream: str = "", **settings: object) -> AsyncIterator[PeerNode]:
-    """A running node with a root and a cache of its own in `directory`."""
+async def hub_node(
+    directory: Path, upstream: str = "", *, is_personal: bool = False, **settings: object
+) -> AsyncIterator[PeerNode]:
+    """A running node with a root and a cache of its own in `directory`. A member shares that cache with its cluster."""
     directory.mkdir(parents=True, exist_ok=True)
+    if settings.get("cluster_secret") and not is_personal:
+        settings["hub_caches"] = (*settings.get("hub_caches", ()), str(directory / "hub"))
     chosen = Settings(discover=False, hub_upstream=upstream or None, **settings)  # type: ignore[arg-type]
     with Store(Root.open(directory / "root", create=True)) as store:
         node = PeerNode(

@@ -48,7 +48,11 @@ def configure(machine: Machine, **keys: object) -> None:
 def publish(machine: Machine, version: int, name: str = "m", *, bytes_changed: int = 2_000_000) -> str:
     """Publishes a version under a name. Returns the version's directory name on machines that keep it."""
     write_model(machine.home / name, version, bytes_changed=bytes_changed)
-    return str(json.loads(machine.ok(f"megalfs publish {name} --name {name} --json").out)["oid"])[:12]
+    settings = machine.home / ".config" / "megalfs" / "config.toml"
+    readers = "" if settings.exists() and "cluster_secret" in settings.read_text() else "--reader all"
+    return str(json.loads(machine.ok(f"megalfs publish {name} --name {name} {readers} --json").out)["oid"])[
+        :12
+    ]
 
 
 def leads_to(machine: Machine, name: str = "m") -> str:

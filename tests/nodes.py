@@ -86,7 +86,10 @@ def publish(node: PeerNode, path: Path, content: bytes, *, name: str | None = No
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content)
     return publish_link(
-        node.store, path.parent if name and name.endswith("/") else path, name=name and name.strip("/")
+        node.store,
+        path.parent if name and name.endswith("/") else path,
+        name=name and name.strip("/"),
+        readers=() if name and node.cluster.is_alone else None,
     )
 
 

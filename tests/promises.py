@@ -77,7 +77,7 @@ class _Scene:
         self._type(self._new, "auth init")
         self._type(ann, "auth show")
         self._type(ann, "config show")
-        [published] = self._type(ann, "publish", "m", "--name", "m")
+        [published] = self._type(ann, "publish", "m", "--name", "m", "--reader", "all")
         [file] = self._type(ann, "publish", "file")
         self._type(ann, "repo add", work)
         self._type(ann, "issue new", "-m", "It breaks", cwd=work)

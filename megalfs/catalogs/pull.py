@@ -2,10 +2,13 @@
 
 import asyncio
 import logging
+import math
 import os
 from contextlib import closing, suppress
+from itertools import chain
 from typing import TYPE_CHECKING
 
+from megalfs.catalogs.core.listing import QUIET_S
 from megalfs.catalogs.first_answer import FirstAnswer
 from megalfs.catalogs.opening import open_catalog
 from megalfs.catalogs.staging import Shelf, Staging
@@ -13,7 +16,7 @@ from megalfs.engine.chunk.tree import Tree
 from megalfs.engine.disk.paths import real_path
 from megalfs.engine.disk.stamp import stamp_of
 from megalfs.engine.disk.target import Directory, in_the_way
-from megalfs.engine.formats.whole import INDEX_BYTES_MAX, IncompleteError, judge
+from megalfs.engine.formats.whole import INDEX_BYTES_MAX, IncompleteError, judge, series_among
 from megalfs.engine.net.threads import StopSignal, in_daemon_thread
 from megalfs.engine.net.web.webseed import OtherVersionError
 from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault, work_tree_fault
@@ -135,6 +138,7 @@ class CatalogPull(CatalogStage):
         self._source = source_at(address.source.rstrip("/"))
         self._name = address.name
         self._listing: Listing | None = None
+        self._earlier: Mapping[str, Oid] = {}
 
     @property
     def _place(self) -> Path:
@@ -151,7 +155,13 @@ class CatalogPull(CatalogStage):
         if self._options.dest is None and (name_fault(name) or name.startswith(".")):
             raise PolicyError(f"the name '{escape_for_terminal(name)}' is refused", hint="give one with -o")
         self._listing = listing = self._chosen(whole)
-        self._check_whole({each.path: each.size or 0 for each in listing.entries}, {})
+        self._check_whole(listing.sizes, {})
+        is_for_name = self._options.succeeds is not None and not self._options.allows_part
+        if is_for_name and listing.may_be_torn and listing.ages_s and listing.quiet_s < QUIET_S:
+            raise TemporaryError(
+                f"{self._address} has changed within the last minute, so its upload may still run",
+                hint=f"publish again in {math.ceil(QUIET_S - listing.quiet_s)} s, or add --allow-incomplete",
+            )
         for pattern in () if whole.is_file else self._patterns.unmatched(whole):
             log.warning("the pattern %r matches no file of %s", pattern, self._address)
 
@@ -162,13 +172,34 @@ class CatalogPull(CatalogStage):
         def read(path: str) -> bytes | None:
             return self._store.read_bytes(staged[path], bytes_max=INDEX_BYTES_MAX) if staged else None
 
+        def read_start(path: str, count: int) -> bytes | None:
+            if not staged:
+                return None
+            with self._store.open(staged[path]) as opened, opened.path.open("rb") as file:
+                return file.read(count)
+
         if not self._options.allows_part:
             selects = sizes.__contains__ if self._listing.is_file else self.selects
-            judge(sizes, read, selects).check(str(self._address))
-            earlier = self._options.succeeds
-            if earlier is not None and (fault := self._listing.half_rewritten(earlier, staged)):
-                way_out = "it counts as whole after 30 minutes of rest, or with --allow-incomplete"
-                raise IncompleteError(f"{self._address} is not whole: {fault}; {way_out}")
+            judge(sizes, read, selects, read_start).check(str(self._address))
+            self._check_series(staged)
+
+    def _check_series(self, oids: Mapping[str, Oid | None]) -> None:
+        """Raises IncompleteError if only some shards differ from the version that the pull replaces."""
+        assert self._listing is not None
+        earlier = self._earlier if self._options.succeeds is None else self._options.succeeds
+        if fault := self._listing.half_rewritten(earlier, oids):
+            way_out = "it counts as whole after 30 minutes of rest, or with --allow-incomplete"
+            raise IncompleteError(f"{self._address} is not whole: {fault}; {way_out}")
+
+    def _note_earlier(self, listing: Listing, target: Path) -> None:
+        """Finds the shards that the last pull of this address has left at the target. Blocks."""
+        top = real_path(target)
+        versions = last_versions(self._store.root, top) if os.path.lexists(top) else None
+        if versions and self._source in versions.sources.values():
+            shards = chain.from_iterable(series_among(each.path for each in listing.entries).values())
+            self._earlier = {path: oid for path in shards if (oid := self._originals.blob_at(top / path))}
+        if self._options.in_place and not self._options.allows_part:  # it removes them before the download
+            self._check_series({each.path: self._staging.presumed(each) for each in listing.entries})
 
     def _list(self) -> Listing:
         self._listing = self._chosen(self._catalog.list())
@@ -211,6 +242,8 @@ class CatalogPull(CatalogStage):
             await self.stop.run(
                 self._spare_other_file, listing, target, listing.entries[0].size, address.digest
             )
+        if not listing.is_file:
+            await self.stop.run(self._note_earlier, listing, target)
         if self._options.in_place and not listing.is_file:
             await self.stop.run(self._remove_outdated, listing, target)
         self.shelves = self._shelves()

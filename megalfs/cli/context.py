@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
-from megalfs.errors import ConfigError, NotFoundError
+from megalfs.errors import ConfigError, MegalfsError, NotFoundError
 
 if TYPE_CHECKING:
     from megalfs.cli.ui import Ui
@@ -43,7 +43,21 @@ class Context(Struct, frozen=True):
         """
         from megalfs.engine.store.root import Root
 
-        return Root.open(self.root_path, create=create)
+        root = Root.open(self.root_path, create=create)
+        self._warn_if_removed(root)
+        return root
+
+    def _warn_if_removed(self, root: Root) -> None:
+        from megalfs.engine.store.membership import Membership
+
+        with suppress(MegalfsError):  # each command that needs the settings or the secret reports that
+            if (ended := Membership(root).ended()) and not self.args.parser.prog.endswith(
+                (" join", " leave")
+            ):
+                from megalfs.engine.net.peer.cluster import has_ended, read_secrets, secret_ended_error
+
+                if has_ended(read_secrets(self.settings().cluster_secret), ended):
+                    self._warn_once(secret_ended_error().line)
 
     def store(self, *, create: bool) -> Store:
         """Opens the store of the root."""

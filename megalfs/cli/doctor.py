@@ -248,8 +248,8 @@ def _tracker(url: str, settings: Settings) -> Finding:
         fix = "compare the setting trackers with the address that megalfs tracker prints; firewalls must allow TCP"
         return Finding("tracker", "bad", str(error), fix)
     if settings.cluster_secret and _is_stranger(url, settings):
-        fix = "give it the cluster's secret (megalfs cluster join), or members cannot find each other's files there"
-        return Finding("tracker", "bad", f"{url} answers, but lacks the cluster's secret", fix)
+        fix = "this machine's secret has ended, or the tracker lacks it; on that one, type megalfs cluster join FILE"
+        return Finding("tracker", "bad", f"{url} answers, but does not share the cluster's secret", fix)
     return Finding("tracker", "ok", f"{url} answers")
 
 

@@ -53,7 +53,12 @@ def add_commands(commands: Commands) -> None:
     add_on(gc, "as an operator, do only that, on the machines")
     rm = add_command(commands, "rm", _rm, "delete a published or pulled file or directory, or a partial pull")
     rm.add_argument("targets", nargs="+", metavar="TARGET", help=TARGET_HELP)
-    rm.add_argument("-f", "--force", action="store_true", help="also delete changed files, and every copy")
+    rm.add_argument(
+        "-f",
+        "--force",
+        action="store_true",
+        help="also delete changed files, every copy, and the version below an unfinished update",
+    )
     text = "also delete originals: files that were published here, or that a pull has only found equal"
     rm.add_argument("--original", action="store_true", help=text)
     rm.add_argument("-n", "--dry-run", action="store_true", help="only show what would be deleted")
@@ -234,11 +239,19 @@ def _rm(context: Context) -> int:
             _refuse_name(context, store, target)
             _refuse_others(store, target, spares_originals=not args.original)
             report = remove(
-                store, to_remove(store, target), HUB_CLIENTS, is_forced=args.force, is_dry=args.dry_run
+                store,
+                to_remove(store, target),
+                HUB_CLIENTS,
+                is_forced=args.force,
+                is_dry=args.dry_run,
+                spares_earlier=not args.force,
             )
             for path in (*report.places, *report.partials):
                 ui.answer({"path": str(path), "dry_run": args.dry_run}, str(path))
             ui.note(f"{target}: {report.text}")
+            if report.spared:
+                ui.note(f"only the unfinished update is removed; a second megalfs rm deletes {target} itself")
+                continue
             with suppress(OSError):
                 if not args.dry_run and any(Path(target).iterdir()):
                     ui.note(f"{target} stays, since it has other files")

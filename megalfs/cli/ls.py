@@ -25,6 +25,7 @@ from megalfs.engine.store.state import FileState, place_state
 from megalfs.engine.writing.gc import half_done
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.hub.cache.directory import noted_directories, pulled_together
+from megalfs.hub.cache.found import FoundModels
 from megalfs.hub.cache.owner import HUB_CLIENTS
 from megalfs.hub.cache.search import models_in
 from megalfs.keep.core.keep import VERSIONS, typed_name
@@ -74,7 +75,8 @@ def run_ls(context: Context) -> int:
                     if store.find(oid) is None:
                         context.ui.record(_found_row(model, oid) | readers.facts(oid, is_found=True))
         else:
-            rows = list(_rows(store, models, readers, is_brief=context.ui.has_tables))
+            caches = FoundModels(store, context.hub_caches())
+            rows = list(_rows(store, caches, models, readers, is_brief=context.ui.has_tables))
         saved = _checkpoint_rows(context, store)
         begun = list(map(_half_done_row, half_done(store.root)))
     if context.ui.has_tables:
@@ -98,11 +100,14 @@ def _checkpoint_rows(context: Context, store: Store) -> list[Row]:
     ]
 
 
-def _rows(store: Store, models: list[Model], readers: Readership, *, is_brief: bool) -> Iterator[Row]:
+def _rows(
+    store: Store, caches: FoundModels, models: list[Model], readers: Readership, *, is_brief: bool
+) -> Iterator[Row]:
     """With `is_brief`, the readers are one word, and `info` has the reasons."""
     names, is_served = names_by_oid(store), store.root.processes.read_node() is not None
     for model in models:
-        state = "changed" if _has_changed(store, model) else "served" if is_served else "here"
+        is_offered = is_served and caches.is_offered(model)
+        state = "changed" if _has_changed(store, model) else "served" if is_offered else "here"
         yield _model_row(model, state, readers.tags(model.files, is_found=True, is_brief=is_brief))
     found = holdings(store)
     # A file with a name or a pin keeps its own line.

@@ -72,7 +72,9 @@ def add_paths(parser: argparse.ArgumentParser, *, nargs: str, takes_address: boo
         metavar="PATH",
         help=text,
     )
-    parser.add_argument("--name", metavar="NAME", help="sign this name for it: others can pull by name")
+    parser.add_argument(
+        "--name", metavar="NAME", help="sign this name for it: the cluster and each --reader can pull by name"
+    )
     text = "with --name: a text that megalfs versions shows"
     parser.add_argument("-m", "--message", type=message, default="", metavar="TEXT", help=text)
     text = "with --name: call this version NAME@LABEL for good"
@@ -146,22 +148,21 @@ def omissions_here(context: Context) -> Omissions:
 def without_secrets(context: Context, paths: Sequence[Path]) -> list[Path]:
     """Leaves out the secrets that a shell's `*` has put among several PATHs. A single PATH is meant."""
     from megalfs.engine.disk.stamp import stamp_of
+    from megalfs.engine.publish.logins import LOGIN, is_login
     from megalfs.engine.publish.scan import SECRET
     from megalfs.engine.store.own_secrets import OwnSecrets
 
     secrets, kept = OwnSecrets(omissions_here(context).secret_files), []
     for path in paths:
-        if (
-            len(paths) > 1
-            and on_disk.is_file(path)
-            and (stamp := stamp_of(path))
-            and secrets.are_in(str(path), stamp)
-        ):
+        stamp = stamp_of(path) if len(paths) > 1 and on_disk.is_file(path) else None
+        if stamp and secrets.are_in(str(path), stamp):
             context.ui.warn(f"left out {str(path)!r} ({SECRET})")
+        elif stamp and is_login(str(path.resolve()), stamp.size, path.stat().st_mode):
+            context.ui.warn(f"left out {str(path)!r} ({LOGIN})")
         else:
             kept.append(path)
     if paths and not kept:
-        raise UsageError("each PATH is a secret of megalfs", hint="name only one, if you mean it")
+        raise UsageError("each PATH is a secret of megalfs, or a login", hint="name only one, if you mean it")
     return kept
 
 
@@ -319,7 +320,7 @@ def publish_paths(
                 context.ui.note(
                     "no node runs here that could serve this; start one: megalfs node start --detach"
                 )
-            show_link(context, link, name=name, origin=to)
+            show_link(context, store, link, name=name, origin=to)
     return 0
 
 
@@ -367,7 +368,9 @@ def show_readers(context: Context, store: Store, oids: Iterable[Oid]) -> None:
             context.ui.note(line)
 
 
-def show_link(context: Context, link: Link, *, name: str | None = None, origin: str | None = None) -> None:
+def show_link(
+    context: Context, store: Store, link: Link, *, name: str | None = None, origin: str | None = None
+) -> None:
     """Prints the one command to type on another machine. Without a terminal, stdout has only the link.
 
     Args:
@@ -383,10 +386,21 @@ def show_link(context: Context, link: Link, *, name: str | None = None, origin: 
             ui.result(str(link.short()))
         return
     called = None if name is None else shlex.quote(name)
+    if called and origin is None and not settings.cluster_secret and not _tells_name(context, store, link):
+        ui.note(
+            f"no other machine can pull {called} by its name: --reader KEY lets that key, --reader all anyone"
+        )
+        called = None
     target = str(link.short()) if called is None or not link.peers else f"{called} --peer {link.peers[-1]}"
     if origin is not None:
         target = f"{link.short() if called is None else f'{called} --key {link.key}'} --origin {origin}"
     ui.command_for_others(f"megalfs pull {target}", str(link.short()))
+
+
+def _tells_name(context: Context, store: Store, link: Link) -> bool:
+    from megalfs.cli.readers import Readership
+
+    return Readership(store, context.settings()).has_name_readers(link.oid)
 
 
 def record_of(blob: PublishedLink) -> dict[str, object]:

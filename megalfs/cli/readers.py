@@ -3,6 +3,8 @@
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from megalfs.cli.ui import count_text
 from megalfs.engine.store.holdings import tree_of
 from megalfs.engine.store.path_marks import found_reasons
@@ -41,7 +43,7 @@ _TEXTS = {
     "found": "found in a cache",
     "twin": "has the bytes of a private file",
     "hidden": "on no branch or tag",
-    "no-share": "pulled with --no-share",
+    "no-share": "pulled with --no-share, or its seed has ended",
 }
 _LOST = "its access list is lost"
 
@@ -77,6 +79,11 @@ class Readership:
         files = self._files_of(oid, is_found=is_found)
         keys = audience(files or [File("", PUBLIC)], self._lists)
         return keys and keys - {CLUSTER_KEY}
+
+    def has_name_readers(self, oid: Oid) -> bool:
+        """Whether any key outside the cluster may learn the names of a blob."""
+        keys = audience(self._files_of(oid), replace(self._lists, is_for_names=True))
+        return self._others(keys) != NOBODY
 
     def reasons(self, oid: Oid, *, is_found: bool = False) -> list[str]:
         """Why these keys may read it."""

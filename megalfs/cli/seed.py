@@ -20,6 +20,7 @@ from megalfs.engine.node.local_node import own_addresses
 from megalfs.engine.publish.publishing import PublishedLink, PublishedPath, link_of, size_of
 from megalfs.engine.publish.republishing import STILL_S, Republisher
 from megalfs.engine.publish.unpublishing import served_besides
+from megalfs.engine.store.handing import handed_log
 from megalfs.engine.store.root import REPOS_NAME
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.forge.repos.table import Repos
@@ -50,6 +51,7 @@ def seed_by_node(context: Context, store: Store, running: RunningNode, paths: Se
     for line in hand_over(store.root, running, options):
         ui.warn(line)
     watched = watchers(context, store, paths)
+    store.access.is_seeding = on_disk.exists(handed_log(store.root, running.owner.pid, running.http_port))
 
     def show_node() -> None:
         ui.note(f"the node that runs here already (pid {running.owner.pid}) serves it from now on")
@@ -76,10 +78,12 @@ def show_others(context: Context, store: Store, paths: Sequence[Path]) -> None:
     if ui.is_quiet:
         return
     has_cluster = bool(context.settings().cluster_secret)
+    found = FoundModels(store, context.hub_caches())
     models = [
         (model, is_public)
-        for model, is_public in FoundModels(store, context.hub_caches()).shared_models()
-        if (is_public or has_cluster) and not any(map(model.path.is_relative_to, paths))
+        for model, is_public in found.shared_models()
+        if (is_public or (has_cluster and found.is_offered(model)))
+        and not any(map(model.path.is_relative_to, paths))
     ]
     folders = tuple(f"{model.path.resolve()}/" for model, _ in models)
     if others := [each for each in served_besides(store, paths) if not each.startswith(folders)]:
@@ -155,4 +159,4 @@ def _poll(context: Context, store: Store, watched: Republisher, progress: Callab
     if ui.is_json:
         ui.record(record_of(PublishedLink.of(entry, link)))
     else:
-        show_link(context, link, name=name)
+        show_link(context, store, link, name=name)

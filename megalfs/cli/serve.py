@@ -168,6 +168,7 @@ def _serve(
     from megalfs.engine.api import run_node
     from megalfs.engine.net.tasks import Tasks
     from megalfs.engine.publish.publishing import size_of
+    from megalfs.engine.store.seeding import close_seeded
     from megalfs.syntax.hostport import HostPort
 
     _prepare(context)
@@ -177,6 +178,7 @@ def _serve(
     progress = HashProgress(context.ui, "publish", total=total, name=paths[0].name if len(paths) == 1 else "")
     with context.store(create=True) as store, progress:
         _check_root(context, store, is_tracker=is_tracker)
+        store.access.is_seeding = not (is_tracker or has_links)
         watched, watching = watchers(context, store, paths), Tasks()
 
         def show(stop: asyncio.Event, info: NodeInfo) -> None:
@@ -210,6 +212,8 @@ def _serve(
             )
 
         run_until_signal(context.ui, work, is_server=True)
+        if store.access.is_seeding and store.root.processes.read_node() is None:
+            close_seeded(store)
     context.ui.note("stopped")
     return 0  # a signal is the normal way to end a server
 
@@ -345,7 +349,7 @@ def _print_ready(
         show_others(context, store, [blob.path for blob in info.blobs])
     if not ui.is_json:
         for blob in info.blobs:
-            show_link(context, blob.link, name=context.args.name)
+            show_link(context, store, blob.link, name=context.args.name)
     if leave is not None:
         ui.note(f"its log is {(log := store.root.host / 'node.log')}")
         leave(log)

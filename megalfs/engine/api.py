@@ -26,6 +26,7 @@ from megalfs.engine.pull.command import PullSet
 from megalfs.engine.pull.options import Command, PullOptions, lister_of
 from megalfs.engine.pull.request import PullSummary
 from megalfs.engine.pull.targets import check_no_code
+from megalfs.engine.store.seeding import close_seeded
 from megalfs.engine.swarm.dialler import OverdueError
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.syntax.hostport import HostPort
@@ -268,6 +269,8 @@ async def run_node(
     key = root_key(store, create=True)
     if store.root.identity.has_moved and not tracker_only:
         key = await _key_after_move(store, settings, key)
+    if not tracker_only and store.root.processes.read_node() is None:
+        await asyncio.to_thread(close_seeded, store)
     node = PeerNode(store, settings, key, services=services, is_tracker=tracker_only, has_root=has_root)
     beside, record = Tasks(), None
     await node.start(listen, http=http_server, ports=ports, opened=opened)

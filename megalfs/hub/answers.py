@@ -24,6 +24,8 @@ from msgspec.structs import replace
 
 from megalfs import on_disk
 from megalfs.engine.disk.files import write_atomic
+from megalfs.engine.disk.key_log import key_log
+from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.retries import NoConnectionError
 from megalfs.engine.net.web.http import Reply, shown_url
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
@@ -61,6 +63,7 @@ FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
 NEWER_S = 0.5  # the wait for neighbours that may have a newer commit; one of them may hang
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # answers kept on disk for one repository
+_DROPPED_LOG = "listed-1.log"  # beside them: the files of dropped answers, for when the model turns private
 _ANY_REVISION = "/api/models/megalfs/probe/revision/main"  # a refusal also shows that the API works
 _OF_COMMIT = re.compile(rf"/{GIT_ID}(?:[/?]|\Z)")
 _OF_BRANCH = re.compile(rf"(/api/[^?]+/revision/)(?!{GIT_ID}\Z)[^/?]+\Z")
@@ -295,9 +298,12 @@ class HubAnswers:
         public = [
             place for place, each in kept.items() if (info := _info_of(each)) and not info.is_restricted
         ]
-        if not public:
+        oids = set(map(Oid.parse, list(key_log(self._others.directory / repo.folder, _DROPPED_LOG).read())))
+        if not public and (not oids or self._others.is_closed(repo)):
             return
-        self._others.close(repo, {file.oid for each in kept.values() for file in _files_of(each) if file.oid})
+        self._others.close(
+            repo, oids | {file.oid for each in kept.values() for file in _files_of(each) if file.oid}
+        )
         self._forget(repo)
         for place in public:
             body = msgspec.json.encode(kept[place].read(dict[str, object]) | {"private": True})
@@ -358,7 +364,13 @@ class HubAnswers:
             write_atomic(place, content)
             kept = on_disk.glob(place.parent, "[0-9a-f]" * 40 + "*")  # not the marks, which are the oldest
             if len(kept) > KEPT_MAX:
-                min(kept, key=lambda each: each.stat().st_mtime_ns).unlink()
+                oldest = min(kept, key=lambda each: each.stat().st_mtime_ns)
+                with suppress(msgspec.MsgspecError):  # a damaged answer lists no file
+                    files = _files_of(msgspec.msgpack.decode(oldest.read_bytes(), type=Reply))
+                    key_log(place.parent, _DROPPED_LOG).put_all(
+                        (str(each.oid), "1") for each in files if each.oid
+                    )
+                oldest.unlink()
 
 
 def revision_of(path: str) -> tuple[HfRepo, str] | None:

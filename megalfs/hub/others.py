@@ -3,7 +3,7 @@
 | | given to | accepted from |
 |---|---|---|
 | the Hub's answers about a public repository | all nodes | the cluster and trusted keys |
-| the list of a commit, from a cache | the cluster | the cluster |
+| the list of a commit, from a cache | the cluster, unless the model is personal | the cluster |
 | small files | the cluster; all nodes if a public list names them | any node, since the git id proves them |
 
 Nodes find each other through trackers, under ids made from the repository's name. Only the cluster's trackers are asked
@@ -433,13 +433,14 @@ class Others:
 
     def _part(self, wanted: _HubQuery, *, is_ours: bool) -> _Part:
         repo, is_open = repo_of(wanted.folder), on_disk.exists(self.directory / wanted.folder / _OPEN)
+        is_personal = not is_open and repo is not None and self._is_personal(repo)
         is_open &= self._node.access.scope.has_root
         is_answer = not is_sha1(wanted.name) and on_disk.exists(self.directory / wanted.folder / wanted.name)
         is_file = not is_answer and (wanted.is_git_id or is_sha1(wanted.name))
         if wanted.revision:
-            may_read = is_ours
+            may_read = is_ours and not is_personal
         elif is_file:
-            may_read = is_ours or (is_open and self._is_listed(wanted))
+            may_read = (is_ours and not is_personal) or (is_open and self._is_listed(wanted))
         else:
             may_read = is_answer and is_open
         whole, last, content = (replace(wanted, offset=0), is_ours), self._last, None
@@ -453,6 +454,11 @@ class Others:
         if stop < len(content):
             self._last = whole, content
         return _Part(content[wanted.offset : stop], len(content))
+
+    def _is_personal(self, repo: HfRepo) -> bool:
+        return (
+            not self._found.would_wait(repo) and self._found.has_model(repo) and not self._found.offers(repo)
+        )
 
     def _is_listed(self, wanted: _HubQuery) -> bool:
         """Whether a stored Hub response lists this small file. A cache may also hold files of another endpoint."""

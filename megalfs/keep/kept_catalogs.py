@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from megalfs.catalogs.catalog import User
 from megalfs.catalogs.core.addresses import Address
-from megalfs.catalogs.core.listing import OLD_S, Listing
+from megalfs.catalogs.core.listing import OLD_S, QUIET_S, Listing
 from megalfs.catalogs.logins import logins_changed_at
 from megalfs.catalogs.opening import PatientCatalog, open_catalog
 from megalfs.catalogs.reading import read_whole
@@ -54,7 +54,6 @@ log = logging.getLogger(__name__)
 
 LOOK_S = 60.0  # each request to a bucket costs money
 RETRY_S = 10.0
-QUIET_S = 60.0  # between the two equal listings of a prefix
 
 
 class _Followed(Struct):

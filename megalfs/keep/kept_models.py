@@ -242,6 +242,7 @@ class HubNames(Follower):
         if not commit.is_current and self._others.is_closed(target.repo):
             # An earlier run may have kept a newer commit than the cache has. For a public model, its answer is on disk.
             raise TemporaryError(f"{self._access.hub.url} did not answer")
+        self._found.note_wanted(target.repo)
         self._others.note(self._access.hub, target.repo, commit)
         hub, is_of_many = self._access.hub, are_many(files)
         files = _kept_files(name, target, files)

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 from contextlib import closing
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from random import Random
@@ -312,10 +312,16 @@ def test_a_half_rewritten_series_in_a_bucket_gets_no_name(source, ann):
         pytest.skip("only these buckets have a date of upload that can be set")
     source.server.modified = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.000Z")
     first, second = (f"m-0000{each}-of-00002.bin" for each in (1, 2))
-    ann.ok("publish", *source.put({first: b"1", second: b"2"}).targets, "--name", "m")
-    done = ann.run("publish", *source.put({first: b"3", second: b"2"}).targets, "--name", "m")
-    assert (done.code, f"still old: '{second}'" in done.err) == (10, True), done.err
-    ann.ok("publish", *source.put({first: b"3", second: b"4"}).targets, "--name", "m")
+    assert (
+        "may still run"
+        in ann.run("publish", *source.put({first: b"1", second: b"2"}).targets, "--name", "m").err
+    )
+    source.server.modified = (datetime.now(UTC) - timedelta(minutes=2)).strftime("%Y-%m-%dT%H:%M:%S.000Z")
+    for command, *options in (("publish", "--name", "m"), ("pull", "-o", "m")):
+        ann.ok(command, *source.put({first: b"1", second: b"2"}).targets, *options)
+        done = ann.run(command, *source.put({first: b"3", second: b"2"}).targets, *options)
+        assert (done.code, f"still old: '{second}'" in done.err) == (10, True), done.err
+        ann.ok(command, *source.put({first: b"3", second: b"4"}).targets, *options)
 
 
 def test_a_refused_proxy_login_is_named_and_not_repeated(source, ann):

@@ -181,7 +181,7 @@ def test_doctor_names_a_tracker_that_lacks_the_secret(new_member, new_node):
     gpu = new_member("gpu", MEGALFS_TRACKERS=f"{ours.address} {foreign.address}")
     found = [each for each in gpu.run("doctor", "--json").records if each["id"] == "tracker"]
     assert [each["level"] for each in found] == ["ok", "bad"]
-    assert f"{foreign.address} answers, but lacks the cluster's secret" in found[1]["seen"]
+    assert f"{foreign.address} answers, but does not share the cluster's secret" in found[1]["seen"]
 
 
 def test_a_redirected_ticket_is_readable_only_by_its_user(megalfs):

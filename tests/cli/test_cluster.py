@@ -12,7 +12,7 @@ import pytest
 from adversaries import MIB, forge_state, make_model, manifest_of
 from msgspec.structs import replace
 from nodes import keeper, place, publish, running, states, until, url, withdraw_name
-from processes import Megalfs, wait_until
+from processes import Megalfs, free_port, wait_until
 
 from megalfs.cli.main import main
 from megalfs.engine.cluster.signers import signer_for
@@ -152,7 +152,7 @@ def test_the_line_of_a_refusal_works_and_its_key_is_remembered(new_node: NewNode
 
     (ann.directory / "m").mkdir()
     (ann.directory / "m" / "w.bin").write_bytes(b"a" * 300_000)
-    address = ann.serve("seed", "m", "--name", "m", *tracker).address
+    address = ann.serve("seed", "m", "--name", "m", "--reader", "all", *tracker).address
     wait_until(lambda: bob.run("pull", "m", *tracker).code == 10, "the tracker knows the name")
     refusal = bob.run("pull", "m", "-o", "my copy", *tracker).err
     assert f"293 KiB on {address}, signed by {ann.ok('auth', 'show').out.strip()}" in refusal
@@ -160,7 +160,7 @@ def test_the_line_of_a_refusal_works_and_its_key_is_remembered(new_node: NewNode
     assert (bob.directory / "my copy" / "w.bin").read_bytes() == b"a" * 300_000
     bob.ok("pull", "m", "-o", "again", *tracker)
     (eve.directory / "m").write_bytes(b"eve's")
-    address = eve.serve("seed", "m", "--name", "m").address
+    address = eve.serve("seed", "m", "--name", "m", "--reader", "all").address
     bob.environ["MEGALFS_PEERS"] = address
     refused = bob.run("pull", "m")
     assert (refused.code, "belongs to" in refused.err) == (10, True)
@@ -395,7 +395,7 @@ def test_a_late_joiner_drops_the_removed_machine_and_its_versions(
                 operator, [Order(END_SECRET, fingerprint(old))], now=1e9
             )
             await head.orders._adopt(end.lines)
-            sources = {"trackers": (url(head),), "peers": (place(gone),)}
+            sources = {"peers": (place(gone),)}
             async with running(
                 tmp_path / "late", **member | {"cluster_secret": str(tmp_path / "late-secret")}, **sources
             ) as late:
@@ -403,11 +403,39 @@ def test_a_late_joiner_drops_the_removed_machine_and_its_versions(
                 assert (await look_up(late, "m", tmp_path)).oid == forged.oid
                 assert [each.key for each in late.naming.announced()] == [gone.key.public]
                 (tmp_path / "late-secret").write_text(f"{new}\n{old.hex()}")
-                apply(late, late.settings)
+                apply(late, replace(late.settings, trackers=(url(head),)))
                 assert late.naming.announced() == [], "it has not heard the orders yet"
                 await late.orders._refresh()
                 assert (late.cluster.has(head.key.public), late.cluster.has(gone.key.public)) == (True, False)
                 assert (known_records(late.store, "m"), NameOwners(late.store.root).of("m")) == ([], None)
+
+    asyncio.run(scene())
+
+
+def test_a_removed_machine_says_so_until_it_has_the_new_secret(new_node: NewNode) -> None:
+    ann, bob = new_node("ann"), new_node("bob")
+    init = "cluster", "init", "--address", (address := f"127.0.0.1:{free_port()}")
+    (ticket := bob.directory / "ticket").write_text(ann.ok(*init).out)
+    ann.serve("node", "start", listen=address)
+    bob.ok("cluster", "join", ticket)
+    (ann.directory / "w").write_text("w")
+    ann.ok("publish", "w", "--name", "m")
+    bob.ok("pull", "m")
+    ticket.write_text(ann.ok(*init, "--new-secret").out)
+    ann.ok("cluster", "end-old-secret")
+    for words, code in ((("pull", "m"), 7), (("pull", "other"), 7), (("ls",), 0)):
+        done = bob.run(*words)
+        assert (done.code, "secret has ended" in done.err) == (code, True), done.err
+    bob.ok("cluster", "join", ticket)
+    assert "secret" not in bob.ok("pull", "m").err
+
+
+def test_a_node_takes_a_new_secret_without_a_reload(tmp_path: Path, member: dict[str, Any]) -> None:
+    async def scene() -> None:
+        async with running(tmp_path / "ann", **member) as ann:
+            file, new = Path(member["cluster_secret"]), bytes(range(32))
+            file.write_text(f"{new.hex()}\n{file.read_text()}")
+            await until(lambda: ann.cluster.secrets[0] == new)
 
     asyncio.run(scene())
 
@@ -493,7 +521,9 @@ def test_a_pull_under_other_settings_is_in_the_cluster_of_the_node(
     text = f'cluster_secret = "{member["cluster_secret"]}"\nfollow_cluster = true\n'
     settings_of(ann, text)
     (ann.directory / "w").write_text("w")
-    settings_of(bob, f'{text}peers = ["{ann.serve("seed", "w", "--name", "m").address}"]\n')
+    settings_of(
+        bob, f'{text}peers = ["{ann.serve("seed", "w", "--name", "m", "--reader", "all").address}"]\n'
+    )
     bob.serve("node", "start", "--addr", "127.0.0.1:0")
     bob.environ["XDG_CONFIG_HOME"] = str(bob.directory / "empty")
     bob.ok("pull", "m")

@@ -22,7 +22,9 @@ def step(node, text, *more, size=100, age_s=YOUNG_S):
     (run := node.directory / "run").mkdir(exist_ok=True)
     (run / "weights").write_bytes(content := Random(text).randbytes(size))
     (run / "label").write_text(text)
-    node.link = node.ok("publish", "run", "--name", "policy", "--live", "--json", *more).records[0]["link"]
+    node.link = node.ok(
+        "publish", "run", "--name", "policy", "--reader", "all", "--live", "--json", *more
+    ).records[0]["link"]
     note = max(node.root.glob("live/*/*.json"), key=lambda each: int(each.stem))
     os.utime(note, (made := note.stat().st_mtime - age_s, made))
     return sha256(content).hexdigest()

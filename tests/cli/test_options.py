@@ -39,7 +39,7 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
         for name, content in FILES.items():
             (ann.directory / "m" / name).parent.mkdir(parents=True, exist_ok=True)
             (ann.directory / "m" / name).write_bytes(content)
-        node = ann.serve("seed", "m", "--name", "m")
+        node = ann.serve("seed", "m", "--name", "m", "--reader", "all")
         yield {
             "hub": hub.url,
             "link": node.link,
@@ -187,7 +187,7 @@ def test_a_name_that_looks_like_a_code_is_pulled_with_its_key(
     megalfs: Megalfs, new_node: Callable[[str], Megalfs]
 ) -> None:
     (megalfs.directory / "a").write_bytes(b"a")
-    node = megalfs.serve("seed", "a", "--name", "2024-final-base-model")
+    node = megalfs.serve("seed", "a", "--name", "2024-final-base-model", "--reader", "all")
     key = megalfs.ok("--json", "node", "info").records[0]["key"]
     bob = new_node("bob")
     bob.ok("pull", "2024-final-base-model", "--peer", node.address, "--key", key, "-o", "a")

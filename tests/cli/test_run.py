@@ -32,7 +32,9 @@ def test_without_a_node_it_runs_and_then_needs_no_source(megalfs, new_node):
     publish(ann := new_node("ann"), "one")
     node = ann.serve("node", "start")
     key = (
-        ann.ok("publish", ann.directory / "one", "--name", "m", "--json").records[0]["link"].split("key=")[1]
+        ann.ok("publish", ann.directory / "one", "--name", "m", "--reader", "all", "--json")
+        .records[0]["link"]
+        .split("key=")[1]
     )
     megalfs.environ |= {"MEGALFS_PEERS": node.address, "MEGALFS_TRUSTED_KEYS": key.split(",")[0]}
     done = megalfs.run("run", "m", "--", "sh", "-c", 'cat {}/w; echo "$@"; exit 3', "sh", "--json", "", "--")

@@ -27,6 +27,7 @@ from megalfs.forge.repos.core.repoid import RepoId
 from megalfs.forge.repos.table import Repo, Repos
 from megalfs.hub.cache.found import FoundModels
 from megalfs.hub.cache.search import Places
+from megalfs.hub.core.values import HfRepo
 
 
 @pytest.fixture
@@ -64,6 +65,8 @@ def test_seed_names_the_found_models_that_other_machines_get(store: Store, tmp_p
     found.note_answer([oid_of(weights["acme/loaded"])], is_public=True)
     assert "also served: hf://acme/loaded\n" in also_served(store)
     assert found.take_up(oid_of(weights["acme/loaded"]))
+    assert "acme/found" not in also_served(store, MEGALFS_CLUSTER_SECRET=str(tmp_path / "secret"))
+    found.note_wanted(HfRepo.parse("acme/found"))
     shown = also_served(store, MEGALFS_CLUSTER_SECRET=str(tmp_path / "secret"))
     assert "also served to the cluster: hf://acme/found\n" in shown
     assert "blobs" not in shown

@@ -40,7 +40,7 @@ def test_a_tracker_shows_the_fleet(new_node: Callable[[str], Megalfs]) -> None:
     head.environ |= {"MEGALFS_READ_TOKEN": str(head.directory / "word")}
     tracker = head.serve("tracker")
     (gpu.directory / "model").write_bytes(b"m" * 1000)
-    gpu.ok("publish", "model", "--name", "m")
+    gpu.ok("publish", "model", "--name", "m", "--reader", "all")
     gpu.environ |= {"MEGALFS_TRACKERS": f"http://{tracker.address}", "MEGALFS_KEEP": "m"}
     gpu.serve("node", "start", "--addr", "127.0.0.1:0")
     asked = ("fleet", "m", "--tracker", tracker.address)

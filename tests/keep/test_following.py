@@ -51,7 +51,7 @@ def server(publisher, name="gpu", **more):
     return running(Path(name).absolute(), services=[keeper(Path("cache").absolute())], **settings | more)
 
 
-def step(node, label, weights=None, *, size=100, readers=None):
+def step(node, label, weights=None, *, size=100, readers=()):
     """Publishes a directory whose file `label` names it. Its weights come from the seed `weights`."""
     if not (source := Path(f"step-{label}").absolute()).exists():
         (source / "sub").mkdir(parents=True)

@@ -38,7 +38,7 @@ def test_a_machine_keeps_what_fits(new_node: Callable[[str], Megalfs]) -> None:
     store, gpu = new_node("store"), new_node("gpu")
     for version, name in enumerate("ab"):
         write_model(store.directory / name, version)
-        store.ok("publish", name, "--name", name)
+        store.ok("publish", name, "--name", name, "--reader", "all")
     peer = store.serve("node", "start", "--addr", "127.0.0.1:0").address
     models = gpu.directory / "models"
     gpu.environ |= {
@@ -77,7 +77,7 @@ def test_a_node_killed_at_any_moment_resumes(new_node: Callable[[str], Megalfs])
     for number in range(500):
         (model / "small" / f"{number}").write_text(f"{number}")
     (model / "weights.bin").write_bytes(Random(1).randbytes(size))
-    first = store.ok("publish", "m", "--name", "m", "--json").records[0]["oid"]
+    first = store.ok("publish", "m", "--name", "m", "--reader", "all", "--json").records[0]["oid"]
     source = store.serve("node", "start", "--addr", "127.0.0.1:0")
     gpu.environ |= {
         "MEGALFS_PEERS": source.address, "MEGALFS_KEEP": "m", "MEGALFS_KEEP_GRACE": "0s", "MEGALFS_LIMIT_DOWN": "20M",
@@ -108,7 +108,7 @@ def test_a_node_killed_at_any_moment_resumes(new_node: Callable[[str], Megalfs])
     old = versions / str(first)[:12]
     (model / "weights.bin").write_bytes(b"another one")
     shutil.rmtree(model / "small")
-    store.ok("publish", "m", "--name", "m")
+    store.ok("publish", "m", "--name", "m", "--reader", "all")
     wait_until(lambda: not (old / "small" / "499").exists(), "the old version is being removed")
     node.kill()
     gpu.serve("node", "start", "--addr", "127.0.0.1:0")
@@ -120,13 +120,13 @@ def test_old_and_untrusted_records_change_nothing(new_node: Callable[[str], Mega
     """A peer sends an older record, and a stranger has the same name. Each causes one warning."""
     store, stranger, gpu = new_node("store"), new_node("stranger"), new_node("gpu")
     (store.directory / "m").write_text("first")
-    store.ok("publish", "m", "--name", "m")
+    store.ok("publish", "m", "--name", "m", "--reader", "all")
     old = new_node("old")
     shutil.copytree(store.root, old.root)
     (store.directory / "m").write_text("second")
-    store.ok("publish", "m", "--name", "m")
+    store.ok("publish", "m", "--name", "m", "--reader", "all")
     (stranger.directory / "m").write_text("strange")
-    stranger.ok("publish", "m", "--name", "m")
+    stranger.ok("publish", "m", "--name", "m", "--reader", "all")
     peers = [each.serve("node", "start", "--addr", "127.0.0.1:0").address for each in (store, old, stranger)]
     gpu.environ |= {
         "MEGALFS_PEERS": " ".join(peers), "MEGALFS_KEEP": "m",
@@ -150,7 +150,7 @@ def test_a_full_disk_keeps_the_current_version(new_node: Callable[[str], Megalfs
     try:
         store, gpu = new_node("store"), new_node("gpu")
         (store.directory / "m").write_bytes(Random(1).randbytes(2_500_000))
-        store.ok("publish", "m", "--name", "m")
+        store.ok("publish", "m", "--name", "m", "--reader", "all")
         gpu.environ |= {
             "MEGALFS_PEERS": store.serve("node", "start", "--addr", "127.0.0.1:0").address,
             "MEGALFS_KEEP": "m", "MEGALFS_KEEP_DIR": str(disk),
@@ -159,7 +159,7 @@ def test_a_full_disk_keeps_the_current_version(new_node: Callable[[str], Megalfs
         node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
         gpu.ok("keep", "m")
         (store.directory / "m").write_bytes(Random(2).randbytes(15_000_000))
-        store.ok("publish", "m", "--name", "m")
+        store.ok("publish", "m", "--name", "m", "--reader", "all")
         wait_until(lambda: "no space" in node.err, "the new version fails for lack of space")
         assert gpu.run("keep", "m").code == 6
         assert "no space: 15 MB needed" in gpu.run("keep", "m").err
@@ -266,7 +266,7 @@ def test_keep_gives_a_hint_that_works_and_logs_its_progress(
 ) -> None:
     store, gpu = new_node("store"), new_node("gpu")
     write_model(store.directory / "m", 0)
-    store.ok("publish", "m", "--name", "m")
+    store.ok("publish", "m", "--name", "m", "--reader", "all")
     peer = store.serve("node", "start", "--addr", "127.0.0.1:0").address
     gpu.environ |= {"MEGALFS_PEERS": peer, "MEGALFS_LIMIT_DOWN": "10K"}
     gpu.serve("node", "start", "--addr", "127.0.0.1:0")

@@ -63,7 +63,9 @@ class Machine:
         (top := self.megalfs.directory / f"v{number}").mkdir()
         for name in (*SHARDS, "config.json"):
             (top / name).write_bytes(b"%8d" % number + Random(name).randbytes(100_000))
-        return self.megalfs.ok("publish", top, "--name", "m", "--json").records[0]["oid"][:12]
+        return self.megalfs.ok("publish", top, "--name", "m", "--reader", "all", "--json").records[0]["oid"][
+            :12
+        ]
 
     def keep(self, *argv):
         return Path(self.megalfs.ok("keep", "m", "--wait", "8", *argv).out.strip())

@@ -19,7 +19,7 @@ from askers import CAT, EVERYONE, NOBODY, Names, described, flags, key_of, reade
 from helpers_lfs import Person, requires_git_lfs
 from helpers_p2p import FAST
 from last_version import FIRST, ROOT_2, SECOND, install
-from processes import Running, wait_until
+from processes import Running, ask, wait_until
 from real.git.lfs.test_forge import ATTRIBUTES, cloned
 from real.gitea import Gitea
 from stand_in_hub import READER, StandInHub
@@ -404,6 +404,10 @@ class Walk:
                 yield f"{blob} leaks to {sorted(leaked)}"
             if refused := of(blob, is_sure=True) - names:
                 yield f"{blob} is kept from {sorted(refused)}"
+        opened = {x.blob for x in model.grants.values() if x.names == EVERYONE and x.is_said is not False}
+        told = {each["record"]["oid"] for each in ask(address, "/v1/names?name=tuned").json()}
+        if told - {sha256(self.blobs[each]).hexdigest() for each in opened}:
+            yield "the name leaks to a stranger who has guessed it"
         name, here = sorted(EVERYONE)[len(self.steps) % len(EVERYONE)], set(model.disk.values())
         closed = {x: self.blobs[x] for x in here if name not in of(x, is_sure=False)}
         yield from (f"a description of {blob} leaks to {name}" for blob in described(address, name, closed))

@@ -67,7 +67,7 @@ class Kept(Walk):
                 path.write_bytes(self.random.choice(self.contents))
             case "again":
                 path = self.store.directory / self.choose(*(each.name for each in earlier))
-        self.store.ok("publish", path, "--name", name)
+        self.store.ok("publish", path, "--name", name, "--reader", "all")
         self.versions[name].append(path)
 
     def keep(self, name):

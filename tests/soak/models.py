@@ -54,7 +54,7 @@ class User:
             "HF_HOME": str(home / ".cache/huggingface"),
             "HF_TOKEN": READER,
             "MEGALFS_HUB_UPSTREAM": hub.url,
-            "MEGALFS_HUB_CACHES": str(home / "local"),
+            "MEGALFS_HUB_CACHES": f"{home / 'local'},{home / '.cache/huggingface/hub'}",
             "MEGALFS_CLUSTER_SECRET": str(home.parent / "secret"),
             "MEGALFS_DURABLE": "false",
             **settings,

@@ -1,8 +1,7 @@
 """What a catalog lists. A file has an oid, or else a foreign id: a hash of what its source says about its version."""
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from fnmatch import fnmatchcase
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -14,7 +13,9 @@ from megalfs.engine.formats.ids import SIZE_MAX, Oid
 from megalfs.engine.formats.whole import REWRITE_S, half_rewritten
 from megalfs.engine.protocol.pathrules import escape_for_terminal, path_fault, paths_fault
 from megalfs.errors import NotFoundError, PolicyError, UsageError
+from megalfs.syntax.patterns import fits, fits_any, unmatched
 
+QUIET_S = 60.0  # a prefix that has rested for this long counts as uploaded
 OLD_S = 3600.0  # files whose ages differ by more belong to two uploads
 
 
@@ -69,6 +70,11 @@ class Listing(Struct, frozen=True):
     def id(self) -> str:
         """Equal for listings of one version."""
         return hashlib.sha256(repr((self.entries, self.mark)).encode("utf-8", "replace")).hexdigest()
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        """The size of each file, for `judge`. An unknown one must not pass for empty."""
+        return {each.path: SIZE_MAX if each.size is None else each.size for each in self.entries}
 
     def half_rewritten(self, earlier: Mapping[str, Oid], oids: Mapping[str, Oid | None]) -> str | None:
         """Describes a series with files of two uploads, until the listing has rested for `REWRITE_S`.
@@ -145,19 +151,9 @@ class Patterns(Struct, frozen=True):
 
     def select(self, path: str) -> bool:
         """Whether a path is pulled."""
-        return (not self.include or _fits(path, self.include)) and not _fits(path, self.exclude)
+        return (not self.include or fits_any(path, self.include)) and not fits_any(path, self.exclude)
 
     def unmatched(self, listing: Listing) -> list[str]:
         """The patterns that match no file."""
-        patterns = _parts((*self.include, *self.exclude))
-        return [each for each in patterns if not any(_fits(entry.path, [each]) for entry in listing.entries)]
-
-
-def _parts(patterns: Iterable[str]) -> list[str]:
-    """Splits lists such as `*.json,*.txt`."""
-    return [part.strip() for each in patterns for part in each.split(",") if part.strip()]
-
-
-def _fits(path: str, patterns: Sequence[str]) -> bool:
-    spelled = (each.replace("\\", "/") for each in (*patterns, *_parts(patterns)))
-    return any(fnmatchcase(path, f"{each}*" if each.endswith("/") else each) for each in spelled)
+        paths = [each.path for each in listing.entries]
+        return unmatched((*self.include, *self.exclude), lambda each: any(fits(path, each) for path in paths))

@@ -36,6 +36,7 @@ POINTER_SIZES = range(100, POINTER_BYTES_MAX + 1)  # a data set has too many sma
 REWRITE_S = 1800.0  # a half-rewritten series in a bucket counts as unfinished for this long
 SHOWN_MAX = 3
 ON_PURPOSE = "--allow-incomplete takes a part on purpose"
+_CONFIGS = frozenset({"config.json", "adapter_config.json", "model_index.json", "params.json"})
 _HEADED = (".safetensors", ".gguf")
 _FIRST_BYTES = 24  # the magic, the version and the counts of GGUF
 _CUT_OFF = frozenset({"header-beyond-end", "tensors-beyond-end"})
@@ -76,7 +77,7 @@ class Verdict(Struct, frozen=True):
     def warnings(self, name: str) -> list[str]:
         """All findings, for a model that is taken as it is."""
         faults = [f"{name} is not whole: {each}" for each in self.faults[:SHOWN_MAX]]
-        return [*faults, *self.left_overs]
+        return [*faults, *self.left_overs, *self.doubts[:SHOWN_MAX]]
 
     def check(self, name: str, hint: str = ON_PURPOSE) -> None:
         """Raises IncompleteError unless the model is whole."""
@@ -183,6 +184,15 @@ def _header_fault(path: str, size: int, read_start: Callable[[str, int], bytes |
             break
         count = reading.prefix_bytes
     return ""
+
+
+def lacks_as_model(paths: Collection[str], selects: Callable[[str], bool]) -> str:
+    """What a loader would miss among the files of a cache that has no list of its model; "" if nothing tells."""
+    weights = list(filter(is_weights, paths))
+    if not weights and selects("model.safetensors"):
+        return "weights"
+    needs_config = selects("config.json") and not any(each.endswith(".gguf") for each in weights)
+    return "config.json" if needs_config and _CONFIGS.isdisjoint(map(posixpath.basename, paths)) else ""
 
 
 def half_rewritten(paths: Iterable[str], is_new: Callable[[str], bool]) -> str | None:

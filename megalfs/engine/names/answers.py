@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable, Set
 from pathlib import Path
 
 from megalfs.config import Settings
-from megalfs.engine.formats.ids import Oid
 from megalfs.engine.names.changes import NameChanges
 from megalfs.engine.names.name_states import NameStates
 from megalfs.engine.names.owning import Rulings
@@ -107,8 +106,7 @@ class NameAnswers:
         ):
             local += filter(None, [self._store.names.get(operator, name)])
         if not self._cluster.has(asker):
-            told = self._access.tellable(asker, (signed.record.oid for signed in local))
-            local = [signed for signed in self._announcer.shareable(local) if signed.record.oid in told]
+            local = self._access.names_for(asker, self._announcer.shareable(local))
         announced = (
             self._announcer.names(name, keys=keys, is_any=is_any, asker=asker, of_members=of_members)
             if keys or is_any
@@ -130,14 +128,14 @@ class NameAnswers:
 
     def closed(self, names: Iterable[str]) -> set[str]:
         """Those of some names that strangers must not learn. On a member, a name without a record is one. Blocks."""
-        oids: dict[str, set[Oid]] = {name: set() for name in names}
+        records: dict[str, list[SignedName]] = {name: [] for name in names}
         for signed in self._store.names.all():
-            oids.get(signed.record.name, set()).add(signed.record.oid)
-        for name, own in oids.items():  # a channel that is not published follows its main name
-            own.update(() if own else (each.record.oid for each in self._store.names.all(main_name(name))))
-        told = set(self._access.tellable(None, set[Oid]().union(*oids.values())))
+            records.get(signed.record.name, []).append(signed)
+        for name, own in records.items():  # a channel that is not published follows its main name
+            own += [] if own else self._store.names.all(main_name(name))
+        told = set(self._access.names_for(None, [each for own in records.values() for each in own]))
         is_member = self._store.access.is_member
-        return {name for name, own in oids.items() if not own <= told or (is_member and not own)}
+        return {name for name, own in records.items() if not told.issuperset(own) or (is_member and not own)}
 
     def meaning_of(self, digits: str, asker: NodeKey | None) -> Meant:
         """Returns the blob whose oid starts with `digits`, and its local file name. Blocks.

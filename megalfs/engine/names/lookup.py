@@ -28,6 +28,7 @@ from megalfs.engine.names.refusal import (
 )
 from megalfs.engine.names.steps import Step, WantedStep
 from megalfs.engine.net.lan import no_neighbours
+from megalfs.engine.net.peer.cluster import secret_ended_error
 from megalfs.engine.net.web.s3 import Bucket
 from megalfs.engine.protocol.link import HF_SCHEME
 from megalfs.engine.protocol.names import SignedName, main_name
@@ -37,6 +38,7 @@ from megalfs.engine.protocol.revisions import chooses_version, split_revision, s
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.name_history import read_remarks
 from megalfs.engine.store.naming import known_records
+from megalfs.engine.store.open_names import note_open
 from megalfs.engine.store.readers_text import if_closed, not_listed
 from megalfs.engine.store.root import Root
 from megalfs.engine.swarm.asking import BUCKET_S, ask_all, lookups_of
@@ -231,6 +233,12 @@ async def newest(
     settings, hear = names.naming.settings, partial(_heard, is_polling=is_polling, has_fallback=has_fallback)
     if names.naming.orders is not None and not names.followed:
         await names.naming.orders.refresh()
+    if (
+        names.naming.orders is not None
+        and names.naming.orders.is_removed
+        and not (names.chosen or names.named)
+    ):
+        raise secret_ended_error()
     chosen = names.chosen or (
         names.sources.keys if names.sources.keys != settings.trusted_keys else frozenset()
     )
@@ -316,6 +324,7 @@ async def _heard(
     if owner and not is_polling and (names.named or not names.ruling.is_by_membership):
         keys = frozenset()
     found = [record for record in await asyncio.to_thread(store.names.all, name) if record.key in keys]
+    stored = len(found)
     known_here = {signed.key: signed.record.seq for signed in found}
     asked = _Asked(name, names, store.root, found, is_any_enough=has_fallback or (is_polling and bool(found)))
     # A peer that the user named may be the publisher, and the only one with the newest record.
@@ -325,8 +334,15 @@ async def _heard(
     trackers = list(map(endpoint_of, names.sources.trackers))
     found += await asked.ask(trackers, "tracker", is_optional=bool(of_peers))
     found += await asked.ask(await names.naming.stand_ins.members(), "neighbour", is_optional=True)
+    if (of_nodes := [each for each in found[stored:] if each.key != own]) and names.naming.cluster.is_alone:
+        await asyncio.to_thread(note_open, store.root, () if names.is_dry else of_nodes)
     buckets = [each for each in names.sources.origins if each.startswith(S3_SCHEME)]
     found += await asked.ask_buckets(buckets, has_record=bool(found))
+    if len(found) == stored and owner != own and (refusing := asked.refusing(trackers)):
+        raise NotAuthorisedError(
+            f"the tracker {refusing} does not share this machine's cluster secret, so a newer version may exist",
+            hint="on the machine with the old secret, with the new ticket: megalfs cluster join FILE",
+        )
     if not found:
         error = asked.failure()
         raise (
@@ -505,6 +521,14 @@ class _Asked:
             unsure.is_starting = True
             return unsure
         return error
+
+    def refusing(self, trackers: Sequence[HostPort]) -> HostPort | None:
+        """A tracker that is no member, if a member owns the name and nobody has answered."""
+        if self._answered or not self._names.ruling.is_by_membership:
+            return None
+        return next(
+            (each for each in trackers if isinstance(self._errors.get(each), NotAuthorisedError)), None
+        )
 
     def failure(self) -> MegalfsError:
         """Why there is no record to follow."""

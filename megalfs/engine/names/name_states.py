@@ -88,8 +88,7 @@ class NameStates:
         stored = self._announcer.shareable([each for mark in marks for each in self._stored.get(mark, ())])
         public = (each for mark in marks for each in self._announcer.names_at(mark, is_private=False))
         announced = [each for each in public if each.key.raw in keys]
-        told = set(self._access.tellable(asker, {each.record.oid for each in stored}))
-        found = {*announced, *(each for each in stored if each.record.oid in told)}
+        found = {*announced, *self._access.names_for(asker, stored)}
         known = set(self._access.knowable(asker, {each.record.oid for each in found}))
         by_mark: dict[bytes, list[SignedName]] = {}
         for signed in (each for each in found if each.record.oid in known):

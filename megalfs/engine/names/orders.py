@@ -13,9 +13,15 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from megalfs.engine.names.outsiders import forget_outsiders
-from megalfs.engine.net.peer.cluster import fingerprint, still_valid
+from megalfs.engine.net.peer.cluster import (
+    SECRETS_MAX,
+    fingerprint,
+    has_ended,
+    secret_ended_error,
+    still_valid,
+)
 from megalfs.engine.net.tasks import Tasks, jittered, repeat, wait_at_most
-from megalfs.engine.protocol.orders import ORDERS, RESERVE, SWAPS_MAX, Order, OrderBook, Swap
+from megalfs.engine.protocol.orders import ENDED, ORDERS, RESERVE, SWAPS_MAX, Ended, Order, OrderBook, Swap
 from megalfs.engine.store.operator import operator_of
 from megalfs.engine.store.order_file import read_orders, store_orders
 from megalfs.engine.swarm.asking import ask_all
@@ -27,6 +33,7 @@ from megalfs.syntax.sources import endpoint_of
 if TYPE_CHECKING:
     from megalfs.config import Settings
     from megalfs.engine.names.stand_ins import StandIns
+    from megalfs.engine.net.peer.session import Session
     from megalfs.engine.protocol.signing import SigningKey
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.swarm.peers import Peers
@@ -66,6 +73,12 @@ class Orders:
         self._confirming: asyncio.Task[object] | None = None
         self._watches: dict[HostPort, asyncio.Task[None]] = {}
         peers.calls.serve(ORDERS, self._answer)
+        peers.calls.serve(ENDED, self._tell_ended)
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether the operator has ended all secrets of this machine."""
+        return has_ended(self._peers.cluster.secrets, self.book.ended_secrets)
 
     @property
     def may_accept_outsiders(self) -> bool:
@@ -190,6 +203,7 @@ class Orders:
         """Returns when a member has the same book."""
         session = await self._peers.connect(endpoint.host, endpoint.port)
         if not self._peers.cluster.has(session.key):
+            await self._ask_if_ended(session)
             raise NotAuthorisedError(f"{endpoint} is not a member of this cluster")
         (request := book.swap()).waits = waits and not (
             self.may_accept_outsiders and self._is_new(session.key)
@@ -206,6 +220,20 @@ class Orders:
                 return self._note_agreement(session.key)
             request = book.swap(answer)
         raise RemoteProtocolError(f"{endpoint} does not take the orders")
+
+    async def _ask_if_ended(self, session: Session) -> None:
+        """Finds out why a node is no member. Only the operator's signature proves that this machine is at fault."""
+        if self.is_removed:
+            return
+        question = Ended(list(map(fingerprint, self._peers.cluster.secrets[:SECRETS_MAX])))
+        with suppress(NotFoundError):  # it has no operator
+            await self._adopt((await self._peers.calls.ask_session(session, ENDED, question)).orders)
+        if has_ended(self._peers.cluster.secrets, self.book.ended_secrets):
+            log.warning("%s", secret_ended_error().line)
+
+    async def _tell_ended(self, _: Asker, question: Ended) -> Ended:
+        await self._load()
+        return Ended(orders=self.book.lines_ending(question.fingerprints))
 
     def _is_new(self, key: NodeKey) -> bool:
         """Whether a member has proven the newest secret."""

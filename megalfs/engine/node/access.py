@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from megalfs.engine.node.scope import Scope
 from megalfs.engine.store.blob_access import OF_HUB
 from megalfs.engine.store.holdings import is_published_here
+from megalfs.engine.store.open_names import is_open
 from megalfs.engine.store.reasons import (
     EVERYONE,
     NO_SHARE,
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.net.peer.cluster import Cluster
+    from megalfs.engine.protocol.names import SignedName
     from megalfs.engine.store.blobs import Store
     from megalfs.engine.store.index import Blob
 
@@ -50,15 +52,18 @@ class NodeAccess:
         *,
         allow_keys: Callable[[], Set[NodeKey]],
         found: Callable[[Collection[Oid]], Mapping[Oid, Reasons]],
+        personal: Callable[[Collection[Oid]], Set[Oid]] = lambda _: frozenset(),
         has_root: bool = True,
     ) -> None:
         """
         Args:
             found: the reasons of those blobs that another program's unhashed files may hold.
+            personal: those of the blobs that only lie in a person's cache. Members are strangers to them.
             has_root: see `Scope`.
         """
         self.scope = Scope(store, has_root=has_root)
         self._found = found
+        self._personal = personal
         self._store = store
         self._own = own
         self._cluster = cluster
@@ -73,7 +78,7 @@ class NodeAccess:
             key: the key that the connection has proven; None without proof.
         """
         oids = list(oids)
-        if not (others := self._as_stranger(key, oids)):
+        if not (others := self._needing_reason(key, oids)):
             return oids
         admitted = _admitted(key, offered := self.scope.among(others), self._audiences(offered), NOBODY)
         return _without_refused(oids, others, admitted)
@@ -83,6 +88,11 @@ class NodeAccess:
         if not self._cluster.has(key):
             return oids
         return [] if key == self._own else list(self._store.access.membership.of_former_cluster(oids))
+
+    def _needing_reason(self, key: NodeKey | None, oids: list[Oid]) -> list[Oid]:
+        """As `_as_stranger`, for the bytes."""
+        others = self._as_stranger(key, oids)
+        return others if others is oids or key == self._own else [*others, *self._personal(oids)]
 
     def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
         """As `readable`, for one blob."""
@@ -117,7 +127,7 @@ class NodeAccess:
         return _without_refused(oids, others, _admitted(key, others, self._last_audiences(others), unknown))
 
     def tellable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
-        """As `readable`, for the names and announcements of this node. A blob may be gone, or still to come."""
+        """As `readable`, for the announcements of this node. A blob may be gone, or still to come."""
         oids = list(oids)
         if self._cluster.has(key):
             return self.knowable(key, oids)
@@ -126,10 +136,21 @@ class NodeAccess:
             key, offered, self._last_audiences(offered), audience([File("", PUBLIC)], self._lists())
         )
 
-    def _last_audiences(self, oids: Collection[Oid]) -> dict[Oid, Readers]:
-        found = self._audiences(oids)
+    def names_for(self, key: NodeKey | None, records: Sequence[SignedName]) -> list[SignedName]:
+        """The stored records that a key outside the cluster gets: it is a listed reader, or the publisher said all."""
+        oids = self.tellable(key, {each.record.oid for each in records})
+        lists, public = replace(self._lists(), is_for_names=True), set(oids)
+        said = set(_admitted(key, oids, self._last_audiences(oids, lists), lists.allow_keys))
+        return [
+            each
+            for each in records
+            if each.record.oid in said or (each.record.oid in public and is_open(self._store.root, each))
+        ]
+
+    def _last_audiences(self, oids: Collection[Oid], lists: Lists | None = None) -> dict[Oid, Readers]:
+        found = self._audiences(oids, lists)
         last = self._store.access.last_reasons(oid for oid in oids if oid not in found)
-        return found | _decided(last, self._lists())
+        return found | _decided(last, lists or self._lists())
 
     def may_know(self, key: NodeKey | None, oid: Oid) -> bool:
         """As `knowable`, for one blob."""
@@ -140,7 +161,7 @@ class NodeAccess:
 
         The base need not be offered, unless it was published here: a difference that we send gives its base away.
         """
-        if not self._as_stranger(key, [oid]):
+        if not self._needing_reason(key, [oid]):
             return True
         is_withheld = is_sent and not self.scope.among([oid]) and is_published_here(self._store, oid)
         return not is_withheld and bool(_admitted(key, [oid], self._audiences([oid]), NOBODY))
@@ -159,7 +180,7 @@ class NodeAccess:
     ) -> tuple[list[Oid], frozenset[NodeKey] | None]:
         """The result of `readable`, and `readers_of` those blobs, from one lookup."""
         found = self._audiences(oids := list(oids), self._lists_for_copies())
-        others = self._as_stranger(key, oids)
+        others = self._needing_reason(key, oids)
         allowed = _without_refused(oids, others, _admitted(key, self.scope.among(others), found, NOBODY))
         return allowed, self._list_for(key, allowed, found)
 

@@ -37,7 +37,7 @@ from megalfs.engine.net.peer.cluster import Cluster, secrets_in_force
 from megalfs.engine.net.peer.relayed import MEET, answer_meeting
 from megalfs.engine.net.peer.session import Session
 from megalfs.engine.net.sockets import SocketOptions, reachable_host
-from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.net.tasks import Tasks, repeat
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.net.web.http import HttpClient
 from megalfs.engine.node.access import NodeAccess
@@ -86,6 +86,7 @@ log = logging.getLogger(__name__)
 ASKERS_MAX = 8192  # sessions of a tracker: twice as many as the machines it shows (`fleet/core/machines.py`)
 # A pull checks its reachability only after this delay. Most pulls have ended by then.
 PULL_S = 2.0
+SECRET_POLL_S = 2.0
 
 
 class PeerNode:
@@ -180,6 +181,7 @@ class PeerNode:
             self.peers,
             is_tracker=is_tracker,
             readable=self.access.tellable,
+            open_names=partial(self.access.names_for, None),
             passed_on=lambda: self.naming.announced(),  # noqa: PLW0108 - `naming` is made later
             last_answers=self.last_answers,
             elsewhere=self._elsewhere,
@@ -228,6 +230,7 @@ class PeerNode:
             self.cluster,
             allow_keys=lambda: self.settings.allow_keys,
             found=lambda oids: self.found.reasons(oids) if self.found and oids else {},
+            personal=lambda oids: self.found.personal(oids) if self.found else set(),
             has_root=has_root,
         )
 
@@ -342,7 +345,25 @@ class PeerNode:
         self._tasks.keep_running(self.names.changes.run)
         if self.orders is not None and answers_at_once:
             self._tasks.keep_running(self.orders.run)
+        if not self.cluster.is_alone:
+            self._tasks.keep_running(repeat, self._take_new_secret, SECRET_POLL_S)
         self.reached.start(after_s=0.0 if answers_at_once else PULL_S)
+
+    async def _take_new_secret(self) -> None:
+        """`cluster join` cannot tell a program's own node to reload."""
+
+        def read() -> tuple[bytes, ...]:
+            return secrets_in_force(self.settings.cluster_secret, self.store.access.membership.ended())
+
+        with suppress(MegalfsError):  # an editor may be writing the file; a reload reports its faults
+            known = await in_daemon_thread(read)
+            if (
+                known
+                and known[0] not in self.cluster.secrets
+                and not set(known).isdisjoint(self.cluster.secrets)
+            ):
+                (self.orders or self.peers).use_secrets(known)
+                self.announcer.wake()
 
     def set_ready(self) -> None:
         """Call this once the node has what it was started to serve. Until then, a missing blob is only "not yet"."""

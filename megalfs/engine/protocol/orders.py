@@ -108,6 +108,16 @@ class Swap(Struct):
 ORDERS = RemoteCall("orders", Swap, Swap, Callers.MEMBERS, is_held=True)
 
 
+class Ended(Struct):
+    """A question with the fingerprints of a machine's secrets, or an answer with the orders that have ended them."""
+
+    fingerprints: Annotated[list[Annotated[str, Meta(max_length=64)]], Meta(max_length=16)] = []
+    orders: Annotated[list[bytes], Meta(max_length=16)] = []
+
+
+ENDED = RemoteCall("ended", Ended, Ended, Callers.ANYONE)  # a removed machine is no member
+
+
 class OrderBook:
     """The newest order on each subject. It never changes; a merge gives another book."""
 
@@ -159,6 +169,10 @@ class OrderBook:
     def hub_owners(self) -> tuple[str, ...]:
         """The owners of the Hub that are reserved for the cluster."""
         return tuple(each.name for each in self.orders if each.verb == RESERVE)
+
+    def lines_ending(self, fingerprints: Iterable[str]) -> list[bytes]:
+        """The signed orders that have ended some secrets."""
+        return [signed.line for each in fingerprints if (signed := self._signed.get((END_SECRET, each, "")))]
 
     def decides(self, order: Order) -> bool:
         """Whether this book has an order on the same subject."""

@@ -30,6 +30,7 @@ from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.publish.git_ignores import HARMLESS
 from megalfs.engine.publish.ignore import exclude_rules, is_ignored
 from megalfs.engine.publish.ingest import Published, publish
+from megalfs.engine.publish.logins import LOGIN
 from megalfs.engine.publish.moves import follow_move
 from megalfs.engine.publish.omissions import NO_OMISSIONS, Omissions
 from megalfs.engine.publish.rewriting import Shards
@@ -37,6 +38,7 @@ from megalfs.engine.publish.scan import BY_DEFAULT, EXCLUDED, Allowed, Scan, is_
 from megalfs.engine.store.handing import hand_blob
 from megalfs.engine.store.path_marks import clear_unpublished, note_found, spellings, unpublished_paths
 from megalfs.engine.store.published_paths import mark_published
+from megalfs.engine.store.seeding import noting_seeded
 from megalfs.engine.store.snapshots import directory_of, is_staged
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 
@@ -186,19 +188,19 @@ def publish_path(
     shards = Shards(store, path, () if found is None or is_own else found.files)
     warns += [] if allowed.part else shards.check(needs_whole=needs_whole)
     if found is not None:  # for each of many single files, a search of the index would cost too much
-        omissions.add_patterns(store.root, path, exclude)
+        omissions.add_patterns(store.root, path, exclude, found.samples())
         follow_move(store, path)
     _note_cached(store, path, found)
     audience = Audience.of(store, path, readers, name or live)
     with _obeying_unpublish(store, unpublished), ExitStack() as stack:
         try:
-            why: Why = audience.why
-            served, files = path, None if found is None else found.files
+            why, served = noting_seeded(audience.why), path
+            files = None if found is None else found.files
             if live is not None:
                 from megalfs.engine.publish.live import copied
 
                 copy = stack.enter_context(copied(store, live, path, files, progress))
-                why, served, files = copy.reasons(why), copy.path, copy.files
+                why, served, files = noting_seeded(copy.reasons(audience.why)), copy.path, copy.files
                 copy.record(store, why, hashed or {})
             if found is not None:
                 entry = _publish_directory(
@@ -388,7 +390,8 @@ def left_out_note(found: Scan, count: int) -> str:
     """The message about skipped files. Files that the user did not exclude come first."""
     items = sorted(found.left_out.items(), key=lambda item: item[1] == EXCLUDED)
     names = [name if why == EXCLUDED else f"{name} ({why})" for name, why in items]
-    return f"left out {count} file{'s' if count != 1 else ''}: {some_names(names)}"
+    how = "; --exclude '!PATH' takes one" if LOGIN in found.left_out.values() else ""
+    return f"left out {count} file{'s' if count != 1 else ''}: {some_names(names)}{how}"
 
 
 def _still_served_notes(store: Store, found: Scan) -> Iterator[str]:

@@ -6,9 +6,11 @@ the user must decide. Temporary files, roots, `.git` and the notes of `hf downlo
 """
 
 import errno
+import heapq
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct, field
@@ -37,7 +39,8 @@ from megalfs.engine.publish.ignore import (
     read_rules,
     verdict,
 )
-from megalfs.engine.publish.omissions import NO_OMISSIONS, Omissions
+from megalfs.engine.publish.logins import LOGIN, is_login
+from megalfs.engine.publish.omissions import NO_OMISSIONS, TRACED_MAX, Omissions
 from megalfs.engine.store.own_secrets import OwnSecrets
 from megalfs.engine.store.root import is_root
 from megalfs.errors import PolicyError, UsageError
@@ -95,10 +98,16 @@ class Scan(Struct, frozen=True):
     # Maps the warning of each mistyped rule to a file name that the rule misses.
     missed: dict[str, str] = field(default_factory=dict)
     hub_notes: list[str] = field(default_factory=list)  # the skipped folders of the Hub's clients
+    empty: list[str] = field(default_factory=list)  # directories; a tree lists only files
 
     def warnings(self) -> list[str]:
-        """One line for each rule that does not leave out what it was meant for, and one for doubled bytes."""
+        """A line for each rule that misses what it was meant for, for empty directories, and for doubled bytes."""
         lines = [f"{name} is not left out: {why}" for why, name in self.missed.items()]
+        if self.empty:
+            shown = ", ".join(self.empty[:FAULTS_SHOWN_MAX]) + (
+                ", ..." if self.empty[FAULTS_SHOWN_MAX:] else ""
+            )
+            lines.append(f"empty directories are left out: {shown}; a file such as .gitkeep keeps one")
         links = [file for file in self.files if file.is_link and file.size >= DOUBLED_BYTES_MIN]
         plain = {file.stamp for file in self.files if not file.is_link} if links else set()
         if doubled := [file.name for file in links if file.stamp in plain]:
@@ -113,6 +122,12 @@ class Scan(Struct, frozen=True):
         """False for a path that the user's filters have left out."""
         paths = (name, *(f"{each}/" for each in parents_of(name)))
         return _CHOSEN.isdisjoint(map(self.left_out.get, paths))
+
+    def samples(self) -> list[str]:
+        """Paths by which the directory is recognised after a move: what is left out, then the largest files."""
+        left_out = [name.removesuffix("/") for name, why in self.left_out.items() if why in _CHOSEN]
+        largest = heapq.nlargest(TRACED_MAX, self.files, key=lambda file: file.size)
+        return [*left_out[: TRACED_MAX // 2], *(file.name for file in largest)]
 
     def count_left_out(self) -> int:
         """Counts files. This reads the directories that are left out; an unreadable one counts as a file."""
@@ -153,7 +168,11 @@ def scan(
         refreshes,
         allowed,
     )
-    earlier = [rule for each in reversed(Path(top).parents) for rule in scanner.earlier_in(str(each))]
+    earlier = [
+        rule
+        for each in reversed(Path(top).parents)
+        for rule in scanner.earlier_in(str(each), omissions.moved)
+    ]
     with map_os_errors(f"cannot read {str(directory)!r}"):
         scanner.read(top, "", [], earlier)
     bad_names = [*scanner.bad_names, *paths_faults(file.name for file in scanner.result.files)]
@@ -190,8 +209,8 @@ class _Scanner(Struct):
     bad_names: list[str] = field(default_factory=list)
     bad_files: list[str] = field(default_factory=list)
 
-    def earlier_in(self, directory: str) -> list[IgnoreRule]:
-        patterns = self.omissions.patterns.get(directory)
+    def earlier_in(self, directory: str, names: Iterable[str]) -> list[IgnoreRule]:
+        patterns = self.omissions.patterns_of(directory, names)
         return earlier_rules(patterns, directory) if patterns else []
 
     def read(
@@ -200,14 +219,10 @@ class _Scanner(Struct):
         if prefix.count("/") > DEPTH_MAX:
             raise UsageError(f"{directory!r} is nested deeper than {DEPTH_MAX}")
         entries = {entry.name: entry for entry in os.scandir(directory)}
-        if IGNORE_NAME in entries:
-            inherited = inherited + read_rules(Path(directory, IGNORE_NAME), prefix)
-        elif f"{IGNORE_NAME}.txt" in entries:  # Notepad adds the suffix, and Explorer hides it
-            raise UsageError(
-                f"{directory!r} has {IGNORE_NAME}.txt, but no {IGNORE_NAME}",
-                hint=f"rename it to {IGNORE_NAME}; otherwise its rules leave nothing out",
-            )
-        rules, earlier = inherited + self.exclude, earlier + self.earlier_in(directory)
+        if prefix and not entries:
+            self.result.empty.append(prefix)
+        inherited = inherited + _own_rules(directory, prefix, entries)
+        rules, earlier = inherited + self.exclude, earlier + self.earlier_in(directory, entries)
         for last, entry in sorted(entries.items()):
             name, is_link = prefix + last, entry.is_symlink()
             is_directory = self._leads_outside(entry) if is_link else entry.is_dir()
@@ -215,7 +230,11 @@ class _Scanner(Struct):
                 continue
             if is_client_folder(self.top, name):
                 self.result.hub_notes.append(entry.path)
-            elif why_not := self._ignored(name, inherited, earlier, is_directory=is_directory):
+                tokens = (
+                    each for each in ("token", "stored_tokens") if os.path.lexists(f"{entry.path}/{each}")
+                )
+                self.result.left_out.update((f"{name}/{each}", LOGIN) for each in tokens)
+            elif why_not := self._ignored(entry, name, inherited, earlier, is_directory=is_directory):
                 self.result.left_out[name + ("/" if is_directory else "")] = why_not
             elif is_set_aside(last):
                 self.result.left_out[name + ("/" if is_directory else "")] = "set aside"
@@ -260,6 +279,7 @@ class _Scanner(Struct):
 
     def _ignored(
         self,
+        entry: os.DirEntry[str],
         name: str,
         inherited: list[IgnoreRule],
         earlier: list[IgnoreRule],
@@ -274,7 +294,20 @@ class _Scanner(Struct):
         ):
             if rules and (is_out := verdict(rules, path, is_directory=is_directory)) is not None:
                 return why if is_out else ""
-        return "ignored by git" if self.git.hides(name, is_directory=is_directory) else ""
+        if self.git.hides(name, is_directory=is_directory):
+            return "ignored by git"
+        return LOGIN if not is_directory and self._is_login(entry) else ""
+
+    def _is_login(self, entry: os.DirEntry[str]) -> bool:
+        """`_add` reports a file that cannot be read, and megalfs's own secrets, which no pattern takes."""
+        with suppress(OSError):
+            found = entry.stat()
+            paths = {entry.path, os.path.realpath(entry) if entry.is_symlink() else entry.path}
+            if stat.S_ISREG(found.st_mode) and any(
+                is_login(each, found.st_size, found.st_mode) for each in paths
+            ):
+                return not self.secrets.are_in(entry.path, Stamp.of(found))
+        return False
 
     def _may_enter(self, entry: os.DirEntry[str], name: str) -> bool:
         """`lost+found` belongs to the file system. Any other unreadable directory may hold wanted files."""
@@ -330,6 +363,18 @@ class _Scanner(Struct):
             f"{str(self.result.directory)!r} cannot be published: {fault}",
             hint="publish its subdirectories one by one, or leave files out with --exclude",
         )
+
+
+def _own_rules(directory: str, prefix: str, names: Collection[str]) -> list[IgnoreRule]:
+    """The rules of a directory's ignore file."""
+    if IGNORE_NAME in names:
+        return read_rules(Path(directory, IGNORE_NAME), prefix)
+    if f"{IGNORE_NAME}.txt" in names:  # Notepad adds the suffix, and Explorer hides it
+        raise UsageError(
+            f"{directory!r} has {IGNORE_NAME}.txt, but no {IGNORE_NAME}",
+            hint=f"rename it to {IGNORE_NAME}; otherwise its rules leave nothing out",
+        )
+    return []
 
 
 def is_own_directory(real: Path) -> bool:

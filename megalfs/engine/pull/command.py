@@ -267,18 +267,21 @@ class PullSet:
 
     def _warnings(self) -> list[str]:
         """Says what is wrong with the models that have arrived. A link's publisher has chosen its files. Blocks."""
-        found = []
+        verdicts = {}
         for each in self._directories if all(job.has_arrived for job in self._outcome.jobs) else ():
             sizes = {path: entry.size for path, entry in each.files.items()}
-            found += judge_files(sizes, each.path.joinpath, self._options.selects).warnings(each.path.name)
+            verdicts[each.path.name] = judge_files(sizes, each.path.joinpath, self._options.selects)
         for job in self._outcome.jobs:
-            if job.final is not None and job.tree is None and job.size in POINTER_SIZES:
+            is_unjudged = job.size in POINTER_SIZES or not (job.is_pointer or self._schemes.pulls)
+            if job.final is not None and job.tree is None and job.size is not None and is_unjudged:
                 name, path = job.path.name, job.path
-                found += judge_files({name: job.size}, path.with_name, name.__eq__).warnings(str(path))
-        if found or self._options.allows_part or not all(job.has_arrived for job in self._outcome.jobs):
+                verdicts[str(path)] = judge_files({name: job.size}, path.with_name, name.__eq__)
+        found = [line for name, each in verdicts.items() for line in each.warnings(name)]
+        is_faulty = any(each.faults for each in verdicts.values())
+        if is_faulty or self._options.allows_part or not all(job.has_arrived for job in self._outcome.jobs):
             return found
         paths = (str(job.path) for job in self._outcome.jobs if not job.is_excerpt)
-        return list(lacking_parts(paths, os.path.lexists))
+        return [*found, *lacking_parts(paths, os.path.lexists)]
 
     def _share_again(self) -> None:
         """Serves the files of this command that an earlier one has pulled with `--no-share`. Blocks."""

@@ -43,7 +43,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
         selects: whether a path of a tree is pulled. Other paths are never removed either.
         in_place: the files of a directory are replaced one by one, so that it needs no room for two versions.
         allows_part: take a model of the Hub or of a catalog even if it is not whole.
-        succeeds: the files of a name's last version, if the pull brings its next. A bucket's series is then judged too.
+        succeeds: the files of a name's last version, if the pull brings its next.
         is_dry: only find what would be removed, replaced or set aside. It fetches trees, but none of their files.
         unedited: a directory whose files are never edited, so identical files in it may share an inode.
         schemes: the kinds of TARGET that integrations add.

@@ -9,6 +9,8 @@ from functools import lru_cache
 
 from msgspec import Struct
 
+from megalfs.syntax.patterns import parts_of, patterns_in, unmatched
+
 log = logging.getLogger(__name__)
 
 
@@ -22,7 +24,7 @@ class Filter(Struct, frozen=True):
     @classmethod
     def of(cls, include: Iterable[str], exclude: Iterable[str], *, ignores_case: bool = False) -> Filter:
         """Each text may hold several patterns, separated by commas."""
-        return cls(_patterns(include), _patterns(exclude), ignores_case)
+        return cls(tuple(filter(parts_of, include)), tuple(filter(parts_of, exclude)), ignores_case)
 
     def is_wanted(self, path: str) -> bool:
         """Whether a path below the top of the work tree, or of a tree, is to be pulled."""
@@ -30,15 +32,14 @@ class Filter(Struct, frozen=True):
 
     def unmatched(self, paths: Collection[str]) -> list[str]:
         """The patterns that match none of these paths."""
-        patterns = (*self.include, *self.exclude)
-        return [each for each in patterns if not any(self._has([each], path) for path in paths)]
+        texts = (*self.include, *self.exclude)
+        return unmatched(texts, lambda each: any(map(_matcher(each, self.ignores_case), paths)))
 
-    def _has(self, patterns: Iterable[str], path: str) -> bool:
-        return any(_matcher(each, self.ignores_case)(path) for each in patterns)
+    def _has(self, texts: tuple[str, ...], path: str) -> bool:
+        return any(_matcher(each, self.ignores_case)(path) for each in _patterns(texts))
 
 
-def _patterns(texts: Iterable[str]) -> tuple[str, ...]:
-    return tuple(part.strip() for text in texts for part in text.split(",") if part.strip())
+_patterns = lru_cache(maxsize=16)(patterns_in)  # a filter sees each path of a tree
 
 
 @lru_cache(maxsize=256)

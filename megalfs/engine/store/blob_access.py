@@ -106,11 +106,16 @@ def restricts(file: File, lists: Lists) -> bool:
 
 
 class BlobAccess:
-    """One for each store. Thread-safe. Methods block."""
+    """One for each store. Thread-safe. Methods block.
+
+    Attributes:
+        is_seeding: what this process publishes is offered only while `seed` runs; see `seeding.py`.
+    """
 
     def __init__(self, root: Root, index: Index, still_holds: Callable[[Oid, Place], bool]) -> None:
         self.root = root
         self.index = index
+        self.is_seeding = False
         self.notes = ArrivalNotes(root.host)
         self.membership = Membership(root)
         self._still_holds = still_holds

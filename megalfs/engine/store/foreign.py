@@ -101,6 +101,9 @@ class FoundFiles(Protocol):
     def reasons(self, oids: Iterable[Oid]) -> dict[Oid, Reasons]:
         """The reasons of those ids that `refresh` has returned. They count until a blob is recorded."""
 
+    def personal(self, oids: Iterable[Oid]) -> set[Oid]:
+        """Those of the blobs that only lie in a person's cache, and so are not for the cluster."""
+
 
 class Foreign:
     """The integration that one node uses. Both properties are None until a pull or a service needs the caches."""

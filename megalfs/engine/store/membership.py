@@ -7,7 +7,7 @@ Settings and secrets:
 - Under other settings than a member's own, `cluster init` refuses. So do `join` and the node's commands if those
   settings name another cluster.
 - The secret's file has one secret on each line, the newest first. Each counts until `cluster end-old-secret`. A
-  secret that you delete from the file ends at the node's next start or reload.
+  node takes a new one within seconds. One that you delete ends at the node's next start or reload.
 - A member that learns late of a secret's end forgets the versions that other machines have told it since then. It
   asks the members for them again.
 """

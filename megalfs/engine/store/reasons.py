@@ -15,7 +15,7 @@ listed here. This file has no I/O.
     path      published with `--reader`             the keys of that time that the path still lists
     repo      sent to or taken from a repository    the present readers of the repository
     copy      pulled with its sender's list         that list; with `CLUSTER_KEY` on it, the present `allow_keys` too
-    no-share  pulled with `--no-share`              none, whatever other reasons the file has
+    no-share  pulled with `--no-share`, or seeded   none, whatever other reasons the file has
     any other kind, also a damaged or unknown one   none
 
 A blob's readers are those of all its files together, with three exceptions:
@@ -107,6 +107,7 @@ class Lists(Struct, frozen=True):
         of_repo: the readers of a repository or a forge; none if it is unknown.
         root: the root's directory with a final slash. A private path above it does not cover its files.
         is_closed: a file without readers is not public.
+        is_for_names: only `--reader all` makes a file public. Anyone can guess a name, but not a SHA-256.
     """
 
     paths: Mapping[str, Readers]
@@ -114,6 +115,7 @@ class Lists(Struct, frozen=True):
     allow_keys: frozenset[str] = NOBODY
     root: str = "\0"
     is_closed: bool = False
+    is_for_names: bool = False
 
     def opened(self) -> Lists:
         """These lists as they would be outside a cluster."""
@@ -181,6 +183,12 @@ def listed_path(path: str, lists: Lists) -> str | None:
 
 def readers_of(reason: Reason, lists: Lists) -> Readers:
     """The keys that one reason admits."""
+    keys = _readers_of_bytes(reason, lists)
+    is_said = reason.kind == "public" and reason.rank
+    return lists.allow_keys if keys is EVERYONE and lists.is_for_names and not is_said else keys
+
+
+def _readers_of_bytes(reason: Reason, lists: Lists) -> Readers:
     if reason.kind == "forge" and lists.of_repo(reason.name) is EVERYONE:
         reason = Reason("public")
     match reason.kind:

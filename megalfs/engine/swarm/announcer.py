@@ -131,6 +131,7 @@ class Announcer:
         *,
         is_tracker: bool,
         readable: Callable[[NodeKey | None, Iterable[Oid]], list[Oid]],
+        open_names: Callable[[Sequence[SignedName]], list[SignedName]],
         passed_on: Callable[[], list[SignedName]],
         last_answers: LastAnswers,
         elsewhere: Callable[[HostPort], tuple[HostPort, HostPort] | None],
@@ -141,6 +142,7 @@ class Announcer:
         """
         Args:
             readable: the blobs that a node may read. Private blobs are announced only to trackers in our cluster.
+            open_names: the records that anyone may get. Blocks.
             passed_on: the name records to announce. Blocks.
             is_tracker: also accept names and pass them on. Other nodes answer only from their own records.
             elsewhere: for a tracker that cannot dial us, our relayed address and our address in the local network.
@@ -153,6 +155,7 @@ class Announcer:
         self._swarms = swarms
         self._peers = peers
         self._readable = readable
+        self._open_names = open_names
         self._passed_on = passed_on
         self._loop = asyncio.get_running_loop()
         self._wake = swarms.has_news
@@ -384,7 +387,7 @@ class Announcer:
         def make(*, is_private: bool) -> list[TrackerAnnouncement]:
             chosen = [each for each in blobs.items() if (each[0] in private) is is_private]
             # Members follow only what members have announced, so their table gets all names.
-            named = [each.encode() for each in names if is_private or each.record.oid not in private]
+            named = [each.encode() for each in (names if is_private else self._open_names(names))]
             count = max(-(-len(chosen) // BLOBS_PER_PART_MAX), -(-len(named) // NAMES_PER_PART_MAX), 1)
             parts = []
             for part in range(count):

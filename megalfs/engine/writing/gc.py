@@ -61,6 +61,7 @@ class GcReport(Struct):
     partials: list[Path] = field(default_factory=list)
     freed_bytes: int = 0
     still_linked_bytes: int = 0  # removed, but another hard link keeps the blocks
+    spared: bool = False  # only an unfinished update was removed, and the version below it stays
 
     @property
     def text(self) -> str:

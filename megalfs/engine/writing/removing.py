@@ -35,7 +35,13 @@ if TYPE_CHECKING:
 
 
 def remove(
-    store: Store, what: Oid | Path, owner: ForeignOwner, *, is_forced: bool = False, is_dry: bool = False
+    store: Store,
+    what: Oid | Path,
+    owner: ForeignOwner,
+    *,
+    is_forced: bool = False,
+    is_dry: bool = False,
+    spares_earlier: bool = False,
 ) -> GcReport:
     """Removes a published or pulled file or directory, or the remains of its pull, and stops serving it.
 
@@ -47,6 +53,7 @@ def remove(
         owner: knows the files of other programs. It is required, since `rm` would otherwise delete them.
         is_forced: also remove changed files, and every copy if an oid has several.
         is_dry: only report what would be removed.
+        spares_earlier: if the update of a path is unfinished, remove only that. The report's `spared` says so.
 
     Raises:
         NotFoundError: the path or oid is unknown.
@@ -67,6 +74,9 @@ def remove(
         if each.oid == what or any(_is_below(each.target, target) for target in targets)
     ]
     chosen = _removable(store, owner, what, targets, partials, is_forced=is_forced)
+    waiting = [(path, oid) for path, oid in chosen if named_after(path) != path]
+    if spares_earlier and isinstance(what, Path) and _is_update(store, what, waiting, partials):
+        chosen, report.spared = waiting, True
     with map_os_errors("cannot remove everything"):
         _remove_files(store, _remove_cache_links(owner, chosen, set(targets), report), report)
         for directory, name in () if is_dry else _noted_files(store, owner, report.places).values():
@@ -75,11 +85,19 @@ def remove(
             report.partials.append(each.part)
             report.remove(each.part)
             report.remove(each.state)
-        for target in targets:
+        for target in () if report.spared else targets:
             _remove_directories(store, owner, target, report.places, report)
     if isinstance(what, Oid):
         _forget_if_gone(store, what, report)
     return report
+
+
+def _is_update(store: Store, path: Path, waiting: list[tuple[Path, Oid]], partials: list[HalfDone]) -> bool:
+    """Whether unfinished files are meant to replace a version that still lies at a path."""
+    unfinished = [*(each for each, _ in waiting), *(each.target for each in partials)]
+    if any(os.path.lexists(named_after(each)) for each in unfinished):
+        return True
+    return bool(unfinished) and len(begun_versions(store.root, real_path(path))) > 1
 
 
 def first_found_equal(store: Store, paths: Iterable[Path]) -> Path | None:

@@ -1,8 +1,9 @@
 """Finds out whether a repository's LFS servers give its objects without a login.
 
 An object of such servers has the reason `forge`, which names them. They count as closed until they have given an object
-to a request without the user's logins, headers, cookies and certificate. Each run of git-lfs asks again, so the readers
-of all their objects follow when a repository turns private or public. Servers that do not answer change nothing.
+to a request without the user's logins, headers, cookies and certificate. Each run of git-lfs asks again, and a node
+every ten minutes. So the readers of all their objects follow when a repository turns private or public.
+Servers that do not answer change nothing.
 """
 
 import asyncio
@@ -12,8 +13,8 @@ from enum import Enum
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from megalfs.engine.net.tasks import Tasks
-from megalfs.engine.store.reasons import PUBLIC, Reason, Reasons
+from megalfs.engine.net.tasks import Tasks, jittered
+from megalfs.engine.store.reasons import EVERYONE, PUBLIC, Reason, Reasons
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError
 from megalfs.git.lfs.client.answers import BatchAnswer, read
 from megalfs.git.lfs.client.requests import ANSWER_S_MAX, Requests, merged
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 OF_UNKNOWN_FORGE = frozenset({Reason("forge")})  # see older_objects.py
+RECHECK_S = 600.0
 QUESTIONS_MAX = 4  # in one run of downloads, to servers that lack the objects
 
 
@@ -78,6 +80,46 @@ class Forges:
         """Stops the open questions."""
         await self._tasks.close()
         await self._requests.close()
+
+    def start(self) -> None:
+        """Starts noticing the repositories that turn private while git-lfs does not run."""
+        self._tasks.keep_running(self._watch)
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(jittered(RECHECK_S))
+            await self.close_private()
+
+    async def close_private(self) -> None:
+        """Asks the open servers for one of their objects, and closes those that want a login now."""
+        for subject, (oid, size) in (await asyncio.to_thread(self._open_objects)).items():
+            # ssh would need the user's login, and a forge has the same repository at https.
+            urls = (
+                without_ssh(each, f"https://{urlsplit(each).hostname}")
+                if each.startswith(SSH_SCHEME)
+                else each
+                for each in subject.split()
+            )
+            answers = [
+                await self._ask_one(each, oid, size, "download") for each in urls if each.startswith("http")
+            ]
+            if Answer.REFUSES in answers:
+                await self._record(subject.split(), is_open=False)
+
+    def _open_objects(self) -> dict[str, tuple[Oid, int]]:
+        """One object of each open forge. Blocks."""
+        lists = self._store.access.lists()
+
+        def is_open(reason: Reason) -> bool:
+            return reason.kind == "forge" and lists.of_repo(reason.name) is EVERYONE
+
+        places = self._store.index.places_with(is_open)
+        return {
+            each.name: (oid, place.stamp.size)
+            for oid, place in places
+            for each in place.reasons
+            if is_open(each)
+        }
 
     def ended(self) -> None:
         """Forgets the answers when a run ends."""

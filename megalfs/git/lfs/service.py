@@ -130,6 +130,7 @@ class LfsService:
     async def start(self) -> None:
         """As `node.node.Service`."""
         self._trackers.restore()
+        self._remotes.forges.start()
         await self.downloads.start()
 
     async def close(self) -> None:

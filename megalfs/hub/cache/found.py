@@ -3,8 +3,8 @@
 A large file is named after its SHA-256 there, so a scan reads only names. The file is hashed when it is first wanted,
 and served in place. It stays the user's: megalfs never removes it, moves it or changes its mode.
 
-Machines of the same cluster get all found files. Other nodes get only the files of a public
-model that the user has loaded through a node or named in a command.
+All nodes get the files of a public model that the user has loaded through a node or named in a command. Members also
+get the models that were pulled or kept, and those in `hub_caches`. Any other model is *personal*.
 
 `ls` shows a model whose large files the user may not read as `not readable`. A model's size counts only its large
 files, unless there are none. The caches in other libraries' variables are not searched for `--local-dir` downloads.
@@ -72,6 +72,7 @@ RESCAN_REST = 20  # the pause before such a search, as a multiple of the last sc
 REREAD_S_MIN = 10.0  # the pause after a failed read, or RESCAN_REST times its duration
 KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
 LISTS_NAME = "hub-lists"  # in the root; see `note_list`
+_WANTED = "hub-wanted-1.log"  # in the root: the `cached_id` of each model that was pulled or kept
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 
 
@@ -437,6 +438,47 @@ class FoundModels:
     def is_shared(self, oid: Oid) -> bool:
         """Whether the Hub has said that a found file is public."""
         return found_reasons(self._store.root, [oid])[oid] == HUB
+
+    def note_wanted(self, repo: HfRepo) -> None:
+        """Notes that the user pulls or keeps a model, which so is no longer personal."""
+        with suppress(OSError, MegalfsError):  # the model then stays personal
+            if not self._store.root.is_read_only:
+                key_log(self._store.root.host, _WANTED).put(str(cached_id(repo.folder)), "1")
+
+    def is_for_members(self, model: Path) -> bool:
+        """Whether the directory of a model lies in `hub_caches`, or megalfs has brought that model."""
+        if any(map(model.is_relative_to, self._places.searched[1:])):
+            return True
+        return str(cached_id(model.name)) in key_log(self._store.root.host, _WANTED).read()
+
+    def is_offered(self, model: Model) -> bool:
+        """Whether a running node serves a model to anyone. Needs no scan."""
+        is_brought = self._has_written([model.path])
+        return is_brought or self.is_for_members(model.path) or any(map(self.is_shared, model.files))
+
+    def _has_written(self, folders: Iterable[Path]) -> bool:
+        recorded = (path for each in folders for path, _ in self._store.index.below(real_path(each)))
+        return not all(is_found(self._store.root, path) for path in recorded)
+
+    def offers(self, repo: HfRepo) -> bool:
+        """Whether members get the list and the small files of a repository that is not known to be public."""
+        folders = [cache.directory / repo.folder for cache in self._caches_of(repo)]
+        return any(self.is_for_members(each) for each in folders if is_folder(each)) or self._has_written(
+            folders
+        )
+
+    def personal(self, oids: Iterable[Oid]) -> set[Oid]:
+        """Those of the blobs that only a personal model has."""
+        return {oid for oid in oids if self._files.get(oid) and self._is_personal(oid)}
+
+    def _is_personal(self, oid: Oid) -> bool:
+        if self.is_shared(oid) or any(self.is_for_members(each.model) for each in self._files.get(oid, ())):
+            return False
+        return all(
+            {each.kind for each in place.reasons} <= {"found", "gated"}
+            and (hangs(place.path) or is_found(self._store.root, place.path))
+            for place in self._store.index.each_place(oid)
+        )
 
     def is_unshared(self, oid: Oid) -> bool:
         """Whether a file was here before megalfs, and is not known to be public. True if its mount hangs."""

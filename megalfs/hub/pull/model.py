@@ -23,7 +23,7 @@ from megalfs.engine.disk.models import judge_files
 from megalfs.engine.disk.paths import real_path
 from megalfs.engine.disk.takeover import remove_overtaken
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.formats.whole import POINTER_SIZES, IncompleteError, is_index
+from megalfs.engine.formats.whole import POINTER_SIZES, IncompleteError, Verdict, is_index, lacks_as_model
 from megalfs.engine.net.threads import StopSignal, each_in_daemon_thread
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.pull.job import Job, Jobs
@@ -133,16 +133,27 @@ class HfPull:
                 self._node, self._options, source.access.hub, source.listing, place, self._staged
             )
 
-    def _check_whole(self) -> tuple[str, ...]:
-        """Raises IncompleteError, as far as the files that have arrived tell. Returns the warnings."""
+    def _verdict(self) -> Verdict:
+        """Whether the model is whole, as far as the files that have arrived tell."""
         source = self._source
         if self._options.allows_part or source.repo.kind != "models":
-            return ()
+            return Verdict()
         places = {file.path: job.target for file, job in self._jobs if job.final is not None}
         sizes = {file.path: file.size for file in source.listing.all_files}
+        is_unlisted = is_provisional(source.listing.all_files) and not source.is_single()
         verdict = judge_files(sizes, places.get, source.selects)
-        verdict.check(source.repo.path)
-        return tuple(verdict.warnings(source.repo.path))
+        has_read = bool(self._jobs) or not any(map(is_index, sizes))  # an index tells more
+        if (
+            is_unlisted
+            and has_read
+            and not verdict.faults
+            and (lack := lacks_as_model(sizes, source.selects))
+        ):
+            return Verdict((f"the Hub's list is unavailable, and the caches have no {lack}",))
+        return verdict
+
+    def _check_whole(self) -> None:
+        self._verdict().check(self._source.repo.path)
 
     def _selection(self) -> str:
         """What the user has asked for. A later pull removes only the files of an equal selection."""
@@ -195,15 +206,17 @@ class HfPull:
         """Completes the destination with the files that have arrived."""
         done = [(job.target, job.wanted.oid) for _, job in self._jobs if job.final is not None]
         remove_overtaken(done, self._node.store.root.owner())
+        verdict, name = self._verdict(), self._source.repo.path
         try:
-            self.notes += self._check_whole()
-        except IncompleteError as error:  # a large index arrives with the weights
-            for job in (
-                job
-                for file, job in self._jobs
-                if file.oid and (is_index(file.path) or file.size in POINTER_SIZES)
-            ):
-                job.error = job.error or error
+            verdict.check(name)
+            self.notes += verdict.warnings(name)
+        except IncompleteError as error:  # a large index arrives with the weights, and so do their headers
+            for file, job in self._jobs:
+                is_at_fault = (
+                    is_index(file.path) or file.size in POINTER_SIZES or file.path in verdict.defects
+                )
+                if file.oid and is_at_fault:
+                    job.error = job.error or error
         self._destination.finish(self._jobs)
 
     def _search_caches(self, files: Iterable[HfFile]) -> None:

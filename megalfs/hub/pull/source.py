@@ -87,6 +87,7 @@ class HfSource:
 
     def begin(self, files: Sequence[HfFile]) -> None:
         """Notes which files the pull takes, and tells other nodes that this one knows the repository."""
+        self.found.note_wanted(self.repo)
         if self.lookup.is_upstream:
             self._has_many = are_many(files)
             self.others.note(self.access.hub, self.repo, self.listing.commit)

@@ -9,7 +9,7 @@ hf://datasets/org/name                a dataset; `spaces/` is a space, `kernels/
 import glob
 import logging
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from fnmatch import fnmatch
 from functools import partial
@@ -34,6 +34,7 @@ from megalfs.hub.core import quants
 from megalfs.hub.core.owners import TOKEN_PREFIX, is_reserved
 from megalfs.hub.core.values import CachedCommit, Commit, HfFile, HfRepo, is_provisional
 from megalfs.hub.login import hf_token
+from megalfs.syntax.patterns import fits, fits_any, unmatched
 
 log = logging.getLogger(__name__)
 
@@ -237,9 +238,9 @@ class HfAccess(Struct, frozen=True, kw_only=True):
             found = [file for file in found if file.path in paths]
         elif literal := target.path or target.pattern:  # a name such as a[1].txt is a pattern too
             found = [file for file in found if f"{file.path}/".startswith(f"{literal}/")] or found
-        for pattern in () if self.may_choose_none else _parts((*self.include, *self.exclude)):
-            if not any(_fits(file.path, [pattern]) for file in found):
-                log.warning("the pattern %r matches no file of %s", pattern, repo.path)
+        texts = () if self.may_choose_none else (*self.include, *self.exclude)
+        for pattern in unmatched(texts, lambda each: any(fits(file.path, each) for file in found)):
+            log.warning("the pattern %r matches no file of %s", pattern, repo.path)
         found = self.chosen(found)
         if not found and not self.may_choose_none:
             what = repr(target.pattern) if target.pattern else "such file"
@@ -264,7 +265,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
 
     def chooses(self, path: str) -> bool:
         """Whether the include and exclude patterns select a path."""
-        return (not self.include or _fits(path, self.include)) and not _fits(path, self.exclude)
+        return (not self.include or fits_any(path, self.include)) and not fits_any(path, self.exclude)
 
     def _all_files(self, target: HfTarget) -> tuple[Commit, list[HfFile]]:
         repo = target.repo
@@ -310,17 +311,6 @@ def is_on_this_machine(url: str) -> bool:
         host = urlsplit(url).hostname or ""
         return host == "localhost" or is_loopback(host)
     return False
-
-
-def _parts(patterns: Iterable[str]) -> list[str]:
-    """Splits lists such as `*.json,*.txt`, which git-lfs takes too."""
-    return [part.strip() for each in patterns for part in each.split(",") if part.strip()]
-
-
-def _fits(path: str, patterns: Sequence[str]) -> bool:
-    """Matches as the Hub's clients do, which read a backslash as a separator."""
-    path, *patterns = (each.replace("\\", "/") for each in (path, *patterns, *_parts(patterns)))
-    return any(fnmatch(path, f"{each}*" if each.endswith("/") else each) for each in patterns)
 
 
 def is_refusal(error: MegalfsError) -> bool:

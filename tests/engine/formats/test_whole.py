@@ -1,11 +1,14 @@
 """When a model is whole. tests/cli/test_whole_models.py has the commands that ask."""
 
 import json
+import struct
 
 import pytest
 
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.formats.layout import Tensor
 from megalfs.engine.formats.pointer import Pointer
+from megalfs.engine.formats.safetensors import write_header
 from megalfs.engine.formats.whole import half_rewritten, judge
 
 INDEX = "model.safetensors.index.json"
@@ -89,3 +92,42 @@ def test_a_series_is_half_rewritten_while_it_has_old_and_new_files():
     paths = [A, B, C, "config.json"]
     assert "only 1 of the 3 files" in half_rewritten(paths, A.__eq__)
     assert half_rewritten(paths, "config.json".__eq__) is half_rewritten(paths, "config.json".__ne__) is None
+
+
+def with_headers(**contents):
+    sizes = {name: len(each) for name, each in contents.items()}
+    return judge(sizes, contents.get, read_start=lambda path, count: contents[path][:count])
+
+
+SAFETENSORS = write_header([Tensor("w", "U8", (2000,), 0, 2000)], {}) + bytes(2000)
+GGUF = struct.pack("<4sIQQQcIQIQ", b"GGUF", 3, 1, 0, 1, b"w", 1, 2016, 24, 0).ljust(64 + 2016, b"\0")
+
+
+@pytest.mark.parametrize(("name", "whole"), [("m.safetensors", SAFETENSORS), ("m.gguf", GGUF)])
+def test_weights_have_the_bytes_that_their_header_promises(name, whole):
+    assert with_headers(**{name: whole}).warnings("m") == []
+    for size, word in ((0, "empty"), (40, "cut off"), (len(whole) - 1, "cut off")):
+        found = with_headers(**{name: whole[:size]})
+        assert word in found.faults[0]
+        assert (found.as_published().faults, found.as_published().doubts) == ((), found.faults)
+    garbled = with_headers(**{name: b"made up" * 300})
+    assert (garbled.faults, len(garbled.doubts)) == ((), 1)
+
+
+@pytest.mark.parametrize(
+    ("single", "index"),
+    [("model.safetensors", INDEX), ("u/m.fp16.safetensors", "u/m.safetensors.index.fp16.json")],
+)
+def test_one_file_beside_its_own_shards_is_a_fault(single, index):
+    shard, files = single.replace(".safetensors", "-1.safetensors"), {}
+    files[index] = index_of(shard.rpartition("/")[2])
+    assert "loaders disagree" in verdict(single, shard, **files).faults[0]
+    assert not verdict(single, shard, selects=single.__ne__, **files).faults
+    assert not verdict("consolidated.safetensors", shard, **files).faults
+
+
+def test_a_damaged_pointer_is_no_weights():
+    assert (
+        "pointer"
+        in verdict(**{"m.bin": Pointer(Oid(bytes(32)), 1).encode().replace(b"\n", b"  \n")}).faults[0]
+    )

@@ -70,7 +70,7 @@ def test_no_discover_does_not_query_the_lan(lan: tuple[Megalfs, Megalfs, str]) -
 
 def test_a_name_from_the_lan_needs_an_accepted_key(lan: tuple[Megalfs, Megalfs, str]) -> None:
     seeder, puller, _ = lan
-    seeder.ok("publish", "model.bin", "--name", "weights")
+    seeder.ok("publish", "model.bin", "--name", "weights", "--reader", "all")
     key = seeder.ok("auth", "show", "--json").records[0]["key"]
     argv = ["pull", "weights", "-o", "model.bin", "--listen", "127.0.0.1:0"]
     refused = puller.run(*argv)

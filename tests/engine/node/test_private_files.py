@@ -199,7 +199,7 @@ def test_a_foreign_tracker_learns_no_path_and_no_closed_name(play, tmp_path, sec
         )
         (tmp_path / "w").write_bytes(b"w")
         publish_link(gpu.store, secret, name="closed", readers=[FRIEND])
-        publish_link(gpu.store, tmp_path / "w", name="open")
+        publish_link(gpu.store, tmp_path / "w", name="open", readers=())
         await until(lambda: set(states(gpu.keeping()).values()) == {"ready"})
         await until(lambda: heard and {each.state for each in heard[-1].kept} == {"ready"})
         assert [each.name for each in heard[-1].kept] == ["open", "hf/(private)"]

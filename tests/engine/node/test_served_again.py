@@ -100,7 +100,7 @@ def test_a_file_that_was_touched_is_served(
 ) -> None:
     """The files change while no pull runs, and again while the node is down."""
     node = new_node("seeder")
-    seeder = node.seed(*files.values())
+    seeder = node.serve("node", "start", *files.values())
     for name, deed in DEEDS.items():
         deed(files[name])
     _pulled(new_node("first"), seeder, files)

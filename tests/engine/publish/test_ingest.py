@@ -468,12 +468,12 @@ def test_a_root_is_never_published(tmp_path: Path) -> None:
 
 def test_hidden_files_are_published_with_a_warning(tmp_path: Path) -> None:
     project = tmp_path / "project"
-    for name in (".env", ".gitignore", ".ssh/id_rsa", "notes.txt", "src/.netrc", "src/a.b/.cache/.x/y"):
+    for name in (".a", ".gitignore", ".ssh/config", "notes.txt", "src/.b", "src/a.b/.cache/.x/y"):
         (project / name).parent.mkdir(parents=True, exist_ok=True)
         (project / name).write_text(name)
     with make_store(tmp_path) as store:
         (note,) = publish_path(store, project).notes
-        assert note == "the hidden files of project are published too: .env, .ssh, src/.netrc, src/a.b/.cache"
+        assert note == "the hidden files of project are published too: .a, .ssh, src/.b, src/a.b/.cache"
         assert not publish_path(store, project / "src" / "a.b" / ".cache" / ".x").notes
 
 

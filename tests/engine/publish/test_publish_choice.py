@@ -22,7 +22,7 @@ from megalfs.engine.store.path_marks import mark_pulled
 from megalfs.errors import BusyError, NotFoundError, UsageError
 
 NAMES = [
-    *("a.log", "keep.log", ".env", "#x", "!x", "x y", "é.txt", "{a,b}", "[a", "A1", "b/a.log", "b/c/d.bin"),
+    *("a.log", "keep.log", ".hid", "#x", "!x", "x y", "é.txt", "{a,b}", "[a", "A1", "b/a.log", "b/c/d.bin"),
     *("b/keep.log", "c", "d/b", "d/.hidden/e.bin", "d/c/b/f"),
 ]
 PATTERNS = [

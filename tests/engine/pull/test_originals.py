@@ -370,7 +370,7 @@ def test_a_false_size_in_a_tree_is_refused_also_for_a_file_on_this_disk(bob, des
 def test_a_former_pointer_is_not_looked_up_as_a_name(ann, bob, target):
     write(ann.home, {"right": "right", "other": "other"})
     ann.publish("right")
-    ann.publish("other", name=target)
+    ann.publish("other", name=target, readers=())
     path = "model" if target == "model" else "models/model"
     write(
         bob.home,
@@ -383,7 +383,7 @@ def test_a_former_pointer_is_not_looked_up_as_a_name(ann, bob, target):
     shutil.move(bob.home / target, bob.home.parent)
     for text in ("other", "newer"):
         write(ann.home, {"other": text})
-        ann.publish("other", name=target)
+        ann.publish("other", name=target, readers=())
         bob.pull(target)
         assert state(bob.home) == {target: text}
 

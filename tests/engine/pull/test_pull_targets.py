@@ -20,6 +20,7 @@ from megalfs.engine.protocol.names import NameRecord, SignedName
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.publish.ingest import publish_bytes
 from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.open_names import note_open
 from megalfs.engine.store.root import Root
 
 POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize {size}\n"
@@ -241,7 +242,7 @@ def test_a_new_version_removes_unedited_files_of_the_old_one(new_node: Callable[
     tree.mkdir()
     for name in ("kept", "old", "edited", "turns"):
         (tree / name).write_text(name)
-    node.ok("publish", tree, "--name", "bert")
+    node.ok("publish", tree, "--name", "bert", "--reader", "all")
     server = node.serve("node", "start")
     argv = ["pull", "bert", "--peer", server.address, "--no-discover"]
     leecher.ok(*argv)
@@ -415,7 +416,7 @@ def names(scene: Scene) -> Names:
         node = scene.stage.node(f"publisher {number}")
         path = node.directory / "file.bin"
         path.write_bytes(content)
-        published = node.ok("publish", path, "--name", "llama/8b", "--json").records[-1]
+        published = node.ok("publish", path, "--name", "llama/8b", "--reader", "all", "--json").records[-1]
         argv = ["--tracker", f"http://{tracker.address}"] if number == 0 else []
         running.append(
             (node.serve("node", "start", *argv), node.ok("auth", "show").out.split()[0], published)
@@ -487,7 +488,8 @@ def serve_name(
         record = NameRecord(
             name="moving", oid=oid, size=0, manifest=None, kind="blob", seq=seq, expires=expires
         )
-        store.names.put(SignedName.sign(key, record))
+        store.names.put(signed := SignedName.sign(key, record))
+        note_open(store.root, [signed])
     return node.serve("node", "start")
 
 
@@ -519,7 +521,7 @@ def test_a_named_tree_after_an_interrupted_pull(scene: Scene) -> None:
     tree = node.directory / "sharded"
     tree.mkdir()
     (tree / "a.bin").write_bytes(b"a" * 100_000)
-    node.ok("publish", tree, "--name", "sharded")
+    node.ok("publish", tree, "--name", "sharded", "--reader", "all")
     server = node.serve("node", "start")
     leecher = scene.stage.node("interrupted")
     (leecher.directory / "sharded").mkdir()

@@ -48,7 +48,7 @@ class Published:
 
     def put(self, files, *, lacks_b=False):
         top = write(self.ann.directory / "llama", files)
-        self.ann.ok("publish", top, "--name", "llama")
+        self.ann.ok("publish", top, "--name", "llama", "--reader", "all")
         if lacks_b:
             (top / B).unlink()
 
@@ -94,6 +94,8 @@ def test_a_later_version_and_rm_remove_what_a_failed_update_has_left(source, meg
         source.put(files := version(number, f"only-{number}.bin", size=100), lacks_b=number % 2 == 0)
         megalfs.run("pull", *source.target, "--wait-peers", "10" if number % 2 else "0.2")
         assert (files_in(megalfs.directory / "llama", hidden=True) == files) == bool(number % 2)
+    assert "only the unfinished update" in megalfs.ok("rm", "llama").err
+    assert files_in(megalfs.directory / "llama", hidden=True) == version(3, "only-3.bin", size=100)
     megalfs.ok("rm", "llama")
     assert not files_in(megalfs.directory / "llama", hidden=True)
 

@@ -19,6 +19,7 @@ from stand_in_hub import OWNER, READER, StandInHub
 from megalfs.config import Settings
 from megalfs.engine.api import run_pull
 from megalfs.engine.net.retries import NONE
+from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.publish.ingest import publish_bytes
 from megalfs.engine.pull.options import PullOptions
@@ -419,9 +420,48 @@ def test_a_part_of_a_data_set_does_not_pass_for_all_of_it(tmp_path, upstream, se
 
 def test_a_pull_says_that_a_cache_may_lack_files(megalfs, upstream):
     megalfs.environ |= {"MEGALFS_HUB_UPSTREAM": upstream.url, "HF_HUB_CACHE": str(megalfs.directory / "hub")}
-    fill_cache(megalfs.directory / "hub", "acme/minilm", upstream.add("acme/minilm", {"config.json": b"{}"}))
-    upstream.is_down = True
+    fill_cache(megalfs.directory / "hub", "acme/minilm", upstream.add("acme/minilm", FILES))
+    for name, lack in ("config.json", "weights"), ("model.safetensors", "config.json"):
+        fill_cache(
+            megalfs.directory / "hub", f"part/{name}", upstream.add(f"part/{name}", {name: FILES[name]})
+        )
+        upstream.is_down = True
+        done = megalfs.run("pull", f"hf://part/{name}")
+        assert (done.code, f"the caches have no {lack}" in done.err) == (10, True), done.err
+        megalfs.ok("pull", f"hf://part/{name}", "--include", name)
     assert "acme/minilm may have more files" in megalfs.ok("pull", "hf://acme/minilm").err
+
+
+def test_a_personal_model_is_shared_only_once_it_is_pulled(tmp_path, upstream, secret):
+    repo = HfRepo.parse("ann/own")
+    fill_cache(tmp_path / "ann/hub", repo.name, upstream.add(repo.name, FILES, is_private=True))
+
+    async def run():
+        async with hub_node(tmp_path / "ann", cluster_secret=secret, is_personal=True) as ann:
+            peers = (HostPort("127.0.0.1", ann.port),)
+            async with hub_node(tmp_path / "bob", cluster_secret=secret, peers=peers) as bob:
+
+                async def got():
+                    listed = await in_daemon_thread(others.Others(bob, bob.found).cached, repo, "main")
+                    return listed is not None, await has(bob, ann, WEIGHTS)
+
+                await until(lambda: ann.announcer.found)
+                assert await got() == (False, False)
+                access = HfAccess.of(
+                    {"HF_HOME": str(tmp_path / "ann"), "HF_HUB_OFFLINE": "1"}, "", proxies={}
+                )
+                await run_pull(
+                    [f"hf://{repo.name}"],
+                    PullOptions(schemes=[HfScheme(access)]),
+                    store=ann.store,
+                    settings=replace(ann.settings, listen=HostPort("127.0.0.1", 0)),
+                    cwd=tmp_path,
+                    on_progress=lambda _: None,
+                    stop=asyncio.Event(),
+                )
+                assert await got() == (True, True)
+
+    asyncio.run(run())
 
 
 @pytest.mark.parametrize("place", ["hub_caches", "neighbours"])

@@ -32,7 +32,7 @@ def publish(node: Megalfs, name: str) -> str:
     (node.directory / name).mkdir(exist_ok=True)
     for size in (10, 5000, 200_000, 1_500_000):
         (node.directory / name / f"{size}").write_bytes(random_bytes(size) + name.encode())
-    return str(node.ok("publish", name, "--name", name, "--json").records[0]["oid"])
+    return str(node.ok("publish", name, "--name", name, "--reader", "all", "--json").records[0]["oid"])
 
 
 def contents(directory: Path) -> dict[str, bytes]:

@@ -73,7 +73,7 @@ def test_a_real_slurm_runs_prolog_and_epilog(lan: Lan) -> None:
 def test_a_job_waits_for_its_model_without_blocking_the_machine(lan: Lan) -> None:
     gpu, store = lan["gpu"], lan["store"]
     (store.home / "m").write_text("late model")
-    store.ok("megalfs publish m --name m")
+    store.ok("megalfs publish m --name m --reader all")
     configure(gpu, peers=["store:7427"], trusted_keys=[store.ok("megalfs auth show -q").out.strip()])
     gpu.start("megalfs node start", until="ctrl-c stops")
     start_site(gpu)

@@ -58,7 +58,7 @@ def test_machines_of_both_versions_keep_a_model(
     tracker = f"http://{head.serve('tracker').address}"
     store.megalfs.environ["MEGALFS_TRACKERS"] = tracker
     content(store.megalfs, 1)
-    store.megalfs.ok("publish", "m", "--name", "m")
+    store.megalfs.ok("publish", "m", "--name", "m", "--reader", "all")
     store.start()
     settings = {"MEGALFS_TRACKERS": tracker, "MEGALFS_KEEP": "m", "MEGALFS_TRUSTED_KEYS": store.key}
     nodes = [make(name, **settings).start() for make, name in ((gives, "gpu1"), (takes, "gpu2"))]
@@ -92,7 +92,7 @@ def test_a_cluster_is_upgraded_machine_by_machine(last: Path, tmp_path: Path) ->
 
     def roll_out(version: int) -> None:
         content(store, version)
-        store.ok("publish", "m", "--name", "m")
+        store.ok("publish", "m", "--name", "m", "--reader", "all")
         config = gpu.root / "models/m/config.json"
         wait_until(
             lambda: config.exists() and config.read_text() == f"{version}", f"version {version} is kept"

@@ -43,6 +43,9 @@ def test_a_cluster_starts_from_a_bucket(new_node: Callable[[str], Megalfs], s3: 
     write_model(store.directory / "m", 1)
     assert "sent 4 files" in store.ok("publish", "m", "--name", "m", "--to", f"{URL}/").err
     assert "had all of it" in store.ok("publish", "m", "--name", "m", "--to", URL).err
+    head.ok("auth", "new-cluster", "secret")
+    for each in (head, *gpus):
+        each.environ["MEGALFS_CLUSTER_SECRET"] = str(head.directory / "secret")
     tracker = head.serve("tracker")
     nodes = []
     for gpu in gpus[1:]:  # a node reads the bucket until the tracker answers, which may take seconds

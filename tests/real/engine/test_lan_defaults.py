@@ -98,7 +98,7 @@ def test_a_node_is_asked_as_one_whatever_names_it(lan: Lan) -> None:
     ann, bob = lan["ann"], lan["bob"]
     (ann.home / "model.bin").write_bytes(CONTENT)
     oid = ann.ok("sha256sum model.bin").out.split()[0]
-    ann.ok("megalfs publish model.bin --name weights")
+    ann.ok("megalfs publish model.bin --name weights --reader all")
     ann.start("megalfs node start", until="serving")
     url = f"http://{ann.address}:7427"
     for flags in (

@@ -50,7 +50,7 @@ def test_a_seeder_on_its_trackers_machine_serves_other_machines(machines, name):
     head, _, bob = machines
     (head.home / "model").write_bytes(CONTENT)
     head.start("megalfs --root tracker node start --no-discover", until="ctrl-c")
-    flags = f"--name model --listen 0.0.0.0:7500 --tracker http://{name}:7427 --no-discover"
+    flags = f"--name model --reader all --listen 0.0.0.0:7500 --tracker http://{name}:7427 --no-discover"
     seeding = head.start(f"megalfs seed model {flags}", until="megalfs pull")
     bob.ok(f"megalfs pull {OID} -o got --tracker http://head:7427 --no-discover --no-share")
     assert (bob.home / "got").read_bytes() == CONTENT

@@ -75,7 +75,11 @@ def cluster(new_gateway: NewGateway, tmp_path: Path) -> Iterator[Cluster]:
             tracker.environ["MEGALFS_CLUSTER_SECRET"] = secret
         trackers = f"http://{tracker.serve('tracker').address}"
         names = [f"machine {number}" for number in range(count)]
-        return [new_gateway(name, trackers=trackers, cluster_secret=secret) for name in names]
+        caches = {name: {"hub_caches": str(tmp_path)} for name in names if (tmp_path / name).exists()}
+        return [
+            new_gateway(name, trackers=trackers, cluster_secret=secret, **caches.get(name, {}))
+            for name in names
+        ]
 
     yield make
     tracker.close()

@@ -98,6 +98,7 @@ def test_a_neighbours_model_loads(lan: Lan, hub: StandInHub, way: str, *, is_awa
 def test_a_neighbours_old_cache_is_used(lan: Lan, hub: StandInHub, way: str) -> None:
     ann, bob = machines(lan, hub, "ann", "bob")
     fill_cache(ann.home / ".cache/huggingface/hub", "acme/minilm", hub.repositories["models/acme/minilm"])
+    ann.ok("megalfs config set hub_caches $HOME/.cache/huggingface/hub")
     ann.start("megalfs node start", until="serving")
     load(bob, way, hub)
 

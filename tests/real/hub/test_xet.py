@@ -129,6 +129,7 @@ def test_a_neighbour_sends_the_file_while_the_hub_is_away(tmp_path, lister):
         for each in (ann, bob):
             each.environ["MEGALFS_CLUSTER_SECRET"] = str(ann.directory / "secret")
             each.environ["MEGALFS_HUB_UPSTREAM"] = hub.url
+        bob.environ["MEGALFS_HUB_CACHES"] = str(bob.directory / ".cache/huggingface/hub")
         ann.environ["MEGALFS_PEERS"] = bob.serve("node", "start").address
         node = ann.serve("node", "start")
         client.ok("hf", "download", NAME, HF_ENDPOINT=f"http://{node.address}")

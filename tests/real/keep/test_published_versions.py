@@ -17,7 +17,7 @@ def test_keep_prints_the_version_that_was_just_published(new_node, is_job):
     gpu.serve("node", "start", "--addr", "127.0.0.1:0")
     for version in "abcde":
         (store.directory / version).write_text(version)
-        store.ok("publish", version, "--name", "m")
+        store.ok("publish", version, "--name", "m", "--reader", "all")
         path = gpu.ok("keep", "m", *["--as", version] * is_job).out.strip()
         assert Path(path).read_text() == version
 
@@ -45,11 +45,14 @@ def test_a_rollback_warns_if_the_bucket_lacks_the_version(new_person, s3, is_upl
 
 
 def test_the_fleet_waits_for_the_version_of_a_publisher_without_a_node(new_person, s3):
-    environ = aws(s3) | {"MEGALFS_TRACKERS": f"http://{new_person('head').serve('tracker').address}"}
+    (head := new_person("head")).ok("auth", "new-cluster", "secret")
+    head.environ |= (cluster := {"MEGALFS_CLUSTER_SECRET": str(head.directory / "secret")})
+    environ = aws(s3) | {"MEGALFS_TRACKERS": f"http://{head.serve('tracker').address}"}
     store = new_person("store", **environ)
     key = store.ok("auth", "init").out.split()[0]
     publish(store, "v1", "m", "--to", URL)
     gpu = new_person("gpu", MEGALFS_KEEP="m@canary", MEGALFS_TRUSTED_KEYS=key, MEGALFS_ORIGINS=URL, **environ)
+    gpu.environ |= cluster
     gpu.serve("node", "start")
     store.ok("fleet", "--wait", "30s", "m")
     publish(store, "v2", "m")  # which the machine cannot learn of

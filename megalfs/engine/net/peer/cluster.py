@@ -136,6 +136,19 @@ def still_valid(known: Sequence[bytes], ended: Collection[str]) -> tuple[bytes, 
     return tuple(each for each in known if fingerprint(each) not in ended) or tuple(known)
 
 
+def has_ended(known: Sequence[bytes], ended: Collection[str]) -> bool:
+    """Whether a machine has secrets, and all have ended."""
+    return bool(known) and all(fingerprint(each) in ended for each in known)
+
+
+def secret_ended_error() -> NotAuthorisedError:
+    """What a machine says once `has_ended`."""
+    return NotAuthorisedError(
+        "this machine's cluster secret has ended, so it gets no new versions",
+        hint="with the new ticket: megalfs cluster join FILE; or: megalfs cluster leave",
+    )
+
+
 def secrets_in_force(path: str, ended: Collection[str]) -> tuple[bytes, ...]:
     """Reads the secrets that have not ended. Raises as `read_secrets`."""
     return still_valid(read_secrets(path), ended)

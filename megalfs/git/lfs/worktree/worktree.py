@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from itertools import batched
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import unquote, urlsplit
 
 from msgspec import Struct
 
@@ -31,8 +32,8 @@ from megalfs.errors import ConfigError, MegalfsError, NotFoundError, StoreError
 from megalfs.git.agent.login import log_in
 from megalfs.git.gitcmd import git_as_user
 from megalfs.git.lfs.lookup import CONFIG_NAME, LfsServers, RepositoryFile, find_sources, later_trackers
-from megalfs.git.lfs.objects import Objects, object_path
-from megalfs.git.lfs.server_url import as_reached, spelled_in, ssh_url, usual_server
+from megalfs.git.lfs.objects import Objects, object_path, storage_of
+from megalfs.git.lfs.server_url import as_reached, server_of, spelled_in, ssh_url, usual_server
 from megalfs.git.lfs.setup import AGENT, LFSCONFIG, git, installed, remote_name, settle_clone, watch_locks
 from megalfs.git.lfs.shared_objects import reasons_in
 from megalfs.git.lfs.worktree.pointer_files import (
@@ -223,14 +224,22 @@ class WorkTree(Struct, frozen=True):
         return sorted(set(re.findall(r"\* ([0-9a-f]{64}) ", listed)))
 
     def take_in(self, store: Store, pointers: Iterable[Pointer], reasons: Reasons) -> None:
-        """Publishes the objects that git-lfs already has, so that they are not fetched. Skips damaged ones."""
+        """Publishes the intact objects that git-lfs has here or in a remote directory. They are then not fetched."""
         objects, oids = Objects(store), {pointer.oid for pointer in pointers}
-        new = [
-            oid for oid in oids if not store.holds(oid) and on_disk.is_file(object_path(self.storage, oid))
-        ]
-        for oid, own in reasons_in(self.storage, store, new, reasons).items():
-            with suppress(MegalfsError):
-                objects.take_in(object_path(self.storage, oid), oid, own)
+        for storage in self._storages():
+            new = [
+                oid for oid in oids if not store.holds(oid) and os.access(object_path(storage, oid), os.R_OK)
+            ]
+            for oid, own in reasons_in(storage, store, new, reasons).items():
+                with suppress(MegalfsError):
+                    objects.take_in(object_path(storage, oid), oid, own)
+
+    def _storages(self) -> list[Path]:
+        """The own storage, and that of a remote which is a directory."""
+        url = server_of(remote, self.top) if (remote := self.remote()) else ""
+        if not url.startswith("file:"):
+            return [self.storage]
+        return [self.storage, storage_of(Path(unquote(urlsplit(url).path)))]
 
 
 class WorkTreePull(Struct, frozen=True):

@@ -47,7 +47,7 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
     model = make_model(directory, size=4 * MIB)
     (directory / "empty").write_bytes(b"")
     node = stage.node("server")
-    node.ok("publish", model, "--name", "llama/8b")
+    node.ok("publish", model, "--name", "llama/8b", "--reader", "all")
     server = node.serve("seed", model, directory / "empty")
     yield Scene(stage, node, server, model.read_bytes(), str(server.records[0]["oid"]))
     stage.close()

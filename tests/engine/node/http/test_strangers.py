@@ -47,7 +47,7 @@ def node(stage: Stage) -> Running:
     seeder = stage.node("seeder")
     (seeder.directory / "model.bin").write_bytes(b"good" * 1000)
     (seeder.directory / "small.bin").write_bytes(SMALL)
-    seeder.ok("publish", "model.bin", "--name", "llama")
+    seeder.ok("publish", "model.bin", "--name", "llama", "--reader", "all")
     seeder.ok("publish", "small.bin")
     return seeder.serve("node", "start")
 

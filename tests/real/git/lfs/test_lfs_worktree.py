@@ -281,7 +281,7 @@ def test_a_tracked_path_means_the_committed_object(new_person: NewPerson) -> Non
     ann, bob, clone = pushed(new_person)
     (ann.directory / "other").write_bytes(b"unrelated")
     for name in ("a.bin", "data"):
-        ann.ok("publish", "other", "--name", name, cwd=ann.directory)
+        ann.ok("publish", "other", "--name", name, "--reader", "all", cwd=ann.directory)
     peer = ("--peer", ann.address)
     (clone / "a.bin").unlink()
     shutil.rmtree(clone / "data")
