@@ -5,8 +5,9 @@ A node knows the machines that report to its cluster's tracker, and the peers th
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.errors import MegalfsError
@@ -26,7 +27,21 @@ if TYPE_CHECKING:
 ANSWER_S = 3.0
 
 
-async def behind(
+class Followers(Struct, frozen=True):
+    """What a node knows of the followers of one step.
+
+    Attributes:
+        behind: the names of those that lack it.
+        having: the number of those that have it.
+        failure: why the tracker has not listed its machines.
+    """
+
+    behind: list[str]
+    having: int = 0
+    failure: str = ""
+
+
+async def followers_of(
     step: LastStep,
     fleet: Callable[[], Awaitable[dict[str, Any]]],
     *,
@@ -34,8 +49,8 @@ async def behind(
     changes: NameChanges,
     peers: Peers,
     access: NodeAccess,
-) -> list[str]:
-    """The names of the machines that lack a step.
+) -> Followers:
+    """Asks the tracker and the peers.
 
     Args:
         fleet: returns the result of `fleet_document`.
@@ -44,38 +59,65 @@ async def behind(
     askers, oid = changes.askers_of(step.name, NodeKey.parse(step.key)), Oid.parse(step.oid)
     sessions = [each for each in peers.sessions.values() if (each.key, each.hello.instance) in askers]
     asks = (
-        _lacks(peers.calls, access, each, oid, is_recent=askers[each.key, each.hello.instance])
+        _has(peers.calls, access, each, oid, is_recent=askers[each.key, each.hello.instance])
         for each in sessions
     )
-    reported, lacking = await asyncio.gather(_reported(step, fleet), asyncio.gather(*asks))
-    asked = {str(each.key): each.name for each, lacks in zip(sessions, lacking, strict=True) if lacks}
-    if any(each.name == step.name and step.oid.startswith(each.have_version or "none") for each in own.kept):
-        reported.pop(str(peers.key.public), None)
-    return sorted((asked | reported).values())
+    (reported, failure), answers = await asyncio.gather(_reported(step, fleet), asyncio.gather(*asks))
+    asked = [
+        (str(each.key), each.name, has)
+        for each, has in zip(sessions, answers, strict=True)
+        if has is not None
+    ]
+    found = [*reported, *asked]
+    if any(
+        each.name == step.name and _is_step(step, each.have_version, each.version, each.waited)
+        for each in own.kept
+    ):
+        key = str(peers.key.public)
+        found = [*(each for each in found if each[0] != key), (key, "", True)]
+    behind = {key: name for key, name, has in found if not has}
+    return Followers(sorted(behind.values()), len({key for key, _, _ in found} - behind.keys()), failure)
 
 
-async def _reported(step: LastStep, fleet: Callable[[], Awaitable[dict[str, Any]]]) -> dict[str, str]:
-    with suppress(MegalfsError, TimeoutError):
-        async with asyncio.timeout(ANSWER_S):
-            return {
-                machine["key"]: machine["name"]
-                for machine in (await fleet())["nodes"]
-                if not machine["stopped"] and machine["seen"] < SILENT_S
-                for kept in machine["kept"]
-                if kept["name"] == step.name and kept["follows"]
-                if not step.oid.startswith(kept["have_version"] or "none")
-            }
-    return {}
+def _is_step(step: LastStep, have_version: str, version: str, waited: int) -> bool:
+    """A version is also on the disk while the name's path waits for loads."""
+    on_disk = version if waited else have_version
+    return bool(on_disk) and step.oid.startswith(on_disk)
 
 
-async def _lacks(calls: Calls, access: NodeAccess, session: Session, oid: Oid, *, is_recent: bool) -> bool:
-    """A node that answers, but has not asked for changes lately, has stopped following."""
-    if not await asyncio.to_thread(access.may_read, session.key, oid):
-        return False
+async def _reported(
+    step: LastStep, fleet: Callable[[], Awaitable[dict[str, Any]]]
+) -> tuple[list[tuple[str, str, bool]], str]:
+    """Each follower's key and name, and whether it has the step; and why the tracker has not answered."""
     try:
         async with asyncio.timeout(ANSWER_S):
-            return not await has_tree(calls, session, oid) and is_recent
+            machines = (await fleet())["nodes"]
+    except (MegalfsError, TimeoutError) as error:
+        return [], str(error) or "it does not answer"
+    return [
+        (
+            machine["key"],
+            machine["name"],
+            _is_step(step, kept["have_version"], kept["version"], kept["waited"]),
+        )
+        for machine in machines
+        if not machine["stopped"] and machine["seen"] < SILENT_S
+        for kept in machine["kept"]
+        if kept["name"] == step.name and kept["follows"]
+    ], ""
+
+
+async def _has(
+    calls: Calls, access: NodeAccess, session: Session, oid: Oid, *, is_recent: bool
+) -> bool | None:
+    """None for a node that is no follower. One that answers, but has not asked for changes lately, has stopped."""
+    if not await asyncio.to_thread(access.may_read, session.key, oid):
+        return None
+    try:
+        async with asyncio.timeout(ANSWER_S):
+            has = await has_tree(calls, session, oid)
     except TimeoutError:
-        return True
-    except MegalfsError:  # it has ended
         return False
+    except MegalfsError:  # if it has ended, the next look does not find its session
+        has = False
+    return has if is_recent else None

@@ -41,7 +41,7 @@ from megalfs.fleet.core.machines import (
     SeenMachine,
     count_fitting,
 )
-from megalfs.fleet.receivers import behind
+from megalfs.fleet.receivers import followers_of
 from megalfs.fleet.runs import Runs
 from megalfs.fleet.served import Served
 from megalfs.fleet.view import FLEET, FleetQuery, KnownFleet, fleet_document, newest_seqs
@@ -371,7 +371,7 @@ class FleetService:
 
     async def _behind(self, _: web.Request, step: LastStep) -> web.Response:
         node = self._node
-        names = await behind(
+        found = await followers_of(
             step,
             self._whole_fleet,
             own=node.keeping(),
@@ -379,7 +379,7 @@ class FleetService:
             peers=node.peers,
             access=node.access,
         )
-        return web.json_response({"behind": names})
+        return _as_json(found)
 
 
 def _as_json(document: object) -> web.Response:

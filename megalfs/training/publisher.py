@@ -30,6 +30,7 @@ from megalfs.devices.staging import StagingBuffer, copied
 from megalfs.devices.values import Values
 from megalfs.engine.cluster.signers import signer_for
 from megalfs.engine.formats.state_dict import cast_types, describe, parse_dtype, step_files
+from megalfs.engine.net.retries import Patience, Retries
 from megalfs.engine.net.threads import start_daemon
 from megalfs.engine.node.local_node import post_node, running_node
 from megalfs.engine.protocol.names import parse_name
@@ -41,9 +42,8 @@ from megalfs.engine.publish.publishing import PublishedLink, publish_link
 from megalfs.engine.publish.staged_step import StagedStep, staging
 from megalfs.engine.store.root import Root
 from megalfs.engine.store.snapshots import NEXT, directory_of, locked, snapshots_in
-from megalfs.errors import (
-    MegalfsError,
-)
+from megalfs.errors import MegalfsError, TemporaryError, UsageError
+from megalfs.fleet.receivers import Followers
 from megalfs.keep.core.lease import BEHIND_PATH, LastStep
 from megalfs.syntax.hostport import HostPort
 from megalfs.training.contents import StepContents
@@ -323,6 +323,39 @@ class Publisher:
             warnings.warn(text, stacklevel=5)
         return own if chosen is None else None
 
+    def wait(self, count: int = 1, *, timeout: float | str = 600.0) -> None:
+        """Returns once all known followers, and at least `count`, have the last step on their disks.
+
+        Raises:
+            TemporaryError: that is not known after `timeout`. It names the followers that lack the step.
+            MegalfsError: the last `push` had `wait=False`, and has failed.
+        """
+        if count < 0:
+            raise UsageError(f"count is at least 0, not {count}")
+        retries = Retries(Patience(seconds_of(timeout), pause_s_max=BEHIND_S), is_passing=lambda _: True)
+        self._await_step()
+        if self._failure is not None:
+            raise self._failure
+        if self._last is None:
+            raise UsageError(f"no step of {self.name!r} has been pushed")
+        with store_of(self._root) as store:
+            is_member = store.access.is_member
+
+        def ask() -> None:
+            found, faults = self._followers(), []
+            if found.behind:
+                faults.append(f"has not reached {_shown(found.behind)}")
+            if found.having < count:
+                faults.append(f"is on {found.having} of the {count} followers that are awaited")
+            if found.failure and is_member:  # only a cluster's tracker lists followers
+                faults.append(f"may lack followers that only the tracker knows: {found.failure}")
+            if faults:
+                raise TemporaryError(
+                    f"the last step of {self.name!r} {', and '.join(faults)}", hint="megalfs fleet"
+                )
+
+        retries.run(ask)
+
     def close(self) -> None:
         """Waits up to `linger` until the known followers have the last step, and warns if some lack it.
 
@@ -346,10 +379,7 @@ class Publisher:
             self.address = self.key = ""
             self._ranks = self._last = None
         if behind:
-            shown = ", ".join(map(escape_for_terminal, behind[:SHOWN_MAX])) + (
-                ", ..." if len(behind) > SHOWN_MAX else ""
-            )
-            text = f"the last step of {self.name!r} has not reached {shown} within linger={self._linger_s:g}"
+            text = f"the last step of {self.name!r} has not reached {_shown(behind)} within linger={self._linger_s:g}"
             warnings.warn(text, stacklevel=2)
         failure, self._failure = self._failure, None
         if failure is not None:
@@ -358,16 +388,20 @@ class Publisher:
     def _behind(self) -> list[str]:
         """The known followers that lack the last step. A node that keeps no names knows none."""
         if self._last is not None and (self._is_leader or self._node.is_own):
-            with suppress(MegalfsError):
-                body = msgspec.to_builtins(self._last)
-                answer = post_node(self._root, running_node(self._root), BEHIND_PATH, body=body)
-                return msgspec.convert(answer["behind"], list[str])
+            with suppress(MegalfsError):  # `close` only lingers. `wait` is the call that proves something
+                return self._followers().behind
         return []
+
+    def _followers(self) -> Followers:
+        answer = post_node(
+            self._root, running_node(self._root), BEHIND_PATH, body=msgspec.to_builtins(self._last)
+        )
+        return msgspec.convert(answer, Followers)
 
     def _is_sending(self) -> bool:
         times = [self._pushed_at]
         for snapshot in snapshots_in(directory_of(self._root, self.name)):
-            with suppress(OSError):
+            with suppress(OSError):  # nothing of this step has been sent
                 times.append(snapshot.sent_mark.stat().st_mtime)
         return time.time() < max(times) + QUIET_S
 
@@ -379,3 +413,8 @@ class Publisher:
             self._await_step()
             self._linger_s, self._last, self._failure = 0.0, None, None
         self.close()
+
+
+def _shown(names: list[str]) -> str:
+    listed = ", ".join(map(escape_for_terminal, names[:SHOWN_MAX]))
+    return f"{listed} and {len(names) - SHOWN_MAX} more" if len(names) > SHOWN_MAX else listed

@@ -301,12 +301,33 @@ def test_close_waits_for_a_follower_and_warns_if_it_lacks_the_last_step(new_node
     pid = warm.pid_of(server.serve("node", "start", "--addr", "127.0.0.1:0").process)
     wait_until((server.root / "models" / "policy").exists, "the first step")
     os.kill(pid, signal.SIGSTOP)
-    with pytest.warns(UserWarning, match="last step of 'policy' has not reached"), new(linger=0) as hasty:
-        hasty.push(step(2))
+    (hasty := new(linger=0)).push(step(2))
+    with pytest.raises(megalfs.TemporaryError, match=r"has not reached \S+, and is on 0 of the 1 followers"):
+        hasty.wait(timeout=0)
+    with pytest.warns(UserWarning, match="last step of 'policy' has not reached"):
+        hasty.close()
     with new() as patient:
         oid = str(patient.push(step(3)).oid)[:12]
         threading.Timer(0.5, os.kill, (pid, signal.SIGCONT)).start()
     assert number_at(server.root / "models" / ".versions" / "policy" / oid) == 3
+    with new(linger=0) as waiting:
+        oid = str(waiting.push(step(4)).oid)[:12]
+        waiting.wait(count=1, timeout=60)
+        assert number_at(server.root / "models" / ".versions" / "policy" / oid) == 4
+        with pytest.raises(megalfs.TemporaryError, match="is on 1 of the 2 followers"):
+            waiting.wait(count=2, timeout=0)
+
+
+def test_a_tracker_that_is_away_is_no_proof_that_all_followers_have_a_step(new_node, monkeypatch):
+    trainer = new_node("trainer")
+    ticket = new_node("away").ok("cluster", "init", "--address", f"127.0.0.1:{free_port()}").out
+    assert trainer.run("cluster", "join", "-", stdin=ticket.encode()).code == 0
+    for name, value in trainer.environ.items():
+        monkeypatch.setenv(name, value)
+    with megalfs.Publisher("policy", root=trainer.root, listen="127.0.0.1:0", linger=0) as publisher:
+        publisher.push(step(1))
+        with pytest.raises(megalfs.TemporaryError, match="followers that only the tracker knows"):
+            publisher.wait(count=0, timeout=0)
 
 
 def test_a_slow_server_does_not_hold_up_a_fast_one(publisher, new_node):
