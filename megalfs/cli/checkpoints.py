@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from megalfs.cli.ui import count_text, date_text, list_text, size_text
 from megalfs.engine.protocol.pathrules import escape_for_terminal
-from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.errors import MegalfsError, NotFoundError, PartialError
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
@@ -187,6 +187,21 @@ def bring_back(context: Context, name: str, version: dict[str, Any]) -> None:
         with Errands(store, context.settings()) as errands:
             milestones = Milestones(version["bucket"], name)
             milestones.bring_back(errands, version["oid"], version["step"], version["record"].encode())
+
+
+def tell_buckets(context: Context, name: str, step: int) -> None:
+    """Writes a run's rollback to the buckets of its milestones, with this user's login. A new cluster reads those."""
+    from megalfs.cli.version_lookup import ask_versions
+    from megalfs.stored.bucket import Milestones
+
+    for url in sorted({each["bucket"] for each in ask_versions(context, name)["versions"] if each["bucket"]}):
+        try:
+            Milestones(url, name).follow_rollback(step)
+        except MegalfsError as error:
+            raise PartialError(
+                f"{name} is back at step {step}, but a new cluster would take a later step from {url}: {error}",
+                hint=error.hint or "repeat this command with the bucket's login",
+            ) from error
 
 
 def after_label(context: Context, name: str, storage: str) -> str:

@@ -155,6 +155,10 @@ def publish_version(context: Context, name: str, source: str, version: str = "")
     earlier = SignedName.parse(found["record"].encode()).record.name
     _keep_named(context, name, earlier, found)
     is_own = earlier == name
+    if is_own and "@" not in name and found["step"] is not None:
+        from megalfs.cli.checkpoints import tell_buckets
+
+        tell_buckets(context, name, found["step"])
     date = time.strftime("%Y-%m-%d", time.gmtime(found["seq"]))
     fields = {"name": name, "oid": str(signed.record.oid), "seq": signed.record.seq, "key": str(signed.key)}
     context.ui.answer(fields, f"{name} is the version {digits} of {date}{' again' if is_own else ''}")

@@ -12,13 +12,16 @@ import asyncio
 import os
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 from msgspec.structs import replace
 
 from megalfs.config.paths import SERVICE_ROOT
+from megalfs.engine.disk.file_systems import is_network_file_system
 from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.tasks import Tasks, repeat, stretched
 from megalfs.engine.net.threads import in_daemon_thread
@@ -32,6 +35,7 @@ from megalfs.engine.swarm.events import tell
 from megalfs.errors import MegalfsError
 from megalfs.keep.checks import VersionChecks
 from megalfs.keep.chunks import ChunkRoute
+from megalfs.keep.claim import claimed
 from megalfs.keep.copies import LastCopies
 from megalfs.keep.core.keep import KeepPlan, Version, by_location, settle, with_newest
 from megalfs.keep.core.ordered import is_ordered_now, last_gc, ordered_names
@@ -118,6 +122,7 @@ class Keeper:
         self._planning = asyncio.Lock()  # keeps a plan from linking or fetching a version during its removal
         self._changed = asyncio.Event()  # set and replaced after each pass
         self._reports = reports
+        self._claim = ExitStack()
         self._rereading = Rereading(
             node.store,
             lambda: node.settings.keep_reread,
@@ -154,6 +159,8 @@ class Keeper:
 
     async def start(self) -> None:
         """Starts following, fetching and checking."""
+        if keep_dir := self._node.settings.keep_dir:
+            self._claim.enter_context(await asyncio.to_thread(claimed, Path(keep_dir)))
         sources = self._node.settings.sources
         if self._node.settings.discover and not sources and self._ledger.subscriptions():
             await self._node.neighbours.browse(self._node.host)
@@ -172,6 +179,7 @@ class Keeper:
         await self._links.hooks.close()
         await self._ledger.try_write()
         await in_daemon_thread(self._links.loads.close)
+        self._claim.close()
 
     def _obey(self) -> None:
         """Notes what the operator's orders say about this machine. The next plan carries it out."""
@@ -292,7 +300,17 @@ class Keeper:
         own = await asyncio.to_thread(own_files, version, others)
         self._node.swarms.let_go_below(await asyncio.to_thread(indexed_path, version), own)
         was_whole = version.is_whole or version.is_damaged or version.left_at is not None
+        if self._awaits_gc(version) and await asyncio.to_thread(
+            is_network_file_system, Path(version.directory)
+        ):
+            return True
         return was_whole and await asyncio.to_thread(is_open, version, others)
+
+    def _awaits_gc(self, version: Version) -> bool:
+        """Whether nobody has said when a replaced version may go. Its readers on other machines are invisible."""
+        is_replaced = version.is_whole and (version.left_at or 0.0) > self._ledger.notes.freed_at
+        is_kept = any(each.location == version.location for each in self._ledger.subscriptions())
+        return is_replaced and is_kept and self._node.settings.keep_grace is None
 
     async def _let_go(self, version: Version) -> bool:
         """Removes an unneeded version. Returns False while it is linked to, open, or the cluster's last copy."""

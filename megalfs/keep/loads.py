@@ -11,7 +11,6 @@ import threading
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import cache
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-FILES_MAX = 4096  # a version with more is a data set, whose readers would keep the node busy
+OWN_WATCHES_MAX = 4096  # weights of one version; the watches of their folders see the others
 GATHER_S = 0.05
 _EVENTS = flags.OPEN | flags.CLOSE_NOWRITE | flags.CLOSE_WRITE
 
@@ -60,7 +59,7 @@ class Loads:
         self._now = now
         self._inotify: INotify | None = None
         self._has_inotify = asyncio.Event()
-        self._versions: dict[str, _Watched | None] = {}  # by path; None if it is one file, or too many
+        self._versions: dict[str, _Watched | None] = {}  # by path; None if it is one file
         self._folders: dict[int, tuple[_Watched, str]] = {}  # by watch
         self._lock = threading.Lock()
 
@@ -143,10 +142,10 @@ class Loads:
     def _look_at(path: str) -> _Watched | None:
         top, sizes = os.path.realpath(path), {}
         found = (Path(folder, name) for folder, _, names in os.walk(top) for name in names)
-        for file in islice(found, FILES_MAX + 1):
+        for file in found:
             with suppress(OSError):  # the version's check reports a lost file
                 sizes[str(file)[len(top) + 1 :]] = file.lstat().st_size
-        return _Watched(top, frozenset(sizes), Loading(sizes)) if 1 < len(sizes) <= FILES_MAX else None
+        return _Watched(top, frozenset(sizes), Loading(sizes)) if len(sizes) > 1 else None
 
     def _begin(self, watched: _Watched, *, is_start: bool) -> None:
         """Adds the watches."""
@@ -161,7 +160,9 @@ class Loads:
                 watched.watches.add(watch := inotify.add_watch(f"{watched.top}/{folder}", _EVENTS))
                 self._folders[watch] = watched, folder
             # The kernel merges equal events that follow each other. Those of a file's own watch come between them.
-            watched.watches.update(inotify.add_watch(f"{watched.top}/{name}", _EVENTS) for name in weights)
+            watched.watches.update(
+                inotify.add_watch(f"{watched.top}/{name}", _EVENTS) for name in weights[:OWN_WATCHES_MAX]
+            )
         except FileNotFoundError:  # the version's check reports it
             pass
         except OSError as error:

@@ -2,6 +2,8 @@
 
 PREFIX/<oid>                                  a file, or the list of a version's files
 PREFIX/checkpoints/<name>/<seq>-step-<step>   the version's `StoredCommit` as JSON, which is written last
+
+A rollback repeats an earlier record under a later seq.
 """
 # ruff: noqa: SLF001
 
@@ -131,10 +133,29 @@ class Milestones:
             return False
         return bool(head.get("ContentLength") == size and head["LastModified"].timestamp() >= since_s)
 
+    def follow_rollback(self, step: int) -> None:
+        """Makes the last milestone up to a step the newest record, so that a new cluster goes on from there."""
+        keys = self._keys()
+        earlier = [each for each in keys if _step_of(each) <= step]
+        if keys and not earlier:
+            raise NotFoundError(
+                f"it has no milestone up to step {step}", hint=f"delete the objects in {self._records.url}"
+            )
+        if earlier and (meant := max(reversed(earlier), key=_step_of)) != keys[-1]:
+            after = int(keys[-1].partition("-")[0]) + 1
+            self._records.write(
+                f"{after:019}-{STEP}{_step_of(meant)}", self._records._read(meant, STATEMENT_BYTES_MAX)
+            )
+
     def put_version(self, commit: StoredCommit, tree: Tree) -> None:
         """Makes a version visible, after all its files."""
         self._blobs.write(commit.oid, tree.encode())
         self._records.write(f"{commit.seq:019}-{STEP}{commit.step}", msgspec.json.encode(commit))
+
+
+def _step_of(key: str) -> int:
+    digits = key.rpartition("-")[2]
+    return int(digits) if digits.isdecimal() else 0
 
 
 class _Blocks(io.RawIOBase):

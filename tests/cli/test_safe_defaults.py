@@ -1,15 +1,26 @@
 """What stays at home, and what is said, without any option."""
 
+import asyncio
 import shutil
 import subprocess
+import threading
+from contextlib import aclosing
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from processes import ask
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.pointer import Pointer
+from megalfs.engine.net import reach
+from megalfs.engine.publish.ingest import publish_bytes
 from megalfs.engine.publish.scan import scan
 from megalfs.engine.pull.patterns import Filter
+from megalfs.engine.store.blob_access import exactly
+from megalfs.engine.store.blobs import Store
+from megalfs.engine.store.root import Root
+from megalfs.git.lfs.client.client import LfsClient
+from megalfs.git.lfs.forges import Forges, of_forge
 from megalfs.syntax.patterns import fits_any
 
 KEY = "-----BEGIN " + "OPENSSH PRIVATE KEY-----\nmade up\n"
@@ -113,3 +124,37 @@ def test_a_pull_reads_from_a_remote_that_is_a_directory(megalfs):
     (clone / "m.bin").write_bytes(Pointer(Oid.parse(oid), 1).encode())
     megalfs.ok("pull", ".", cwd=clone)
     assert (clone / "m.bin").read_text() == "a"
+
+
+def test_two_nodes_do_not_share_a_keep_dir(new_node, tmp_path):
+    ann, bob = new_node("ann"), new_node("bob")
+    for each in (ann, bob):
+        each.environ["MEGALFS_KEEP_DIR"] = str(tmp_path / "models")
+    first = ann.serve("node", "start")
+    assert "another node keeps models" in bob.run("node", "start", "--listen", "127.0.0.1:0").err
+    first.stop()
+    bob.serve("node", "start")
+
+
+def test_a_node_closes_the_files_of_a_forge_that_has_turned_private(tmp_path):
+    class Refusing(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.send_error(401)
+
+    async def check(store):
+        async with aclosing(Forges(store, LfsClient(None))) as forges:
+            await forges.close_private()
+
+    with (
+        HTTPServer(("127.0.0.1", 0), Refusing) as server,
+        Store(Root.open(tmp_path / "root", create=True)) as store,
+    ):
+        url = f"http://127.0.0.1:{server.server_port}/a.git/info/lfs"
+        reach.name([url])
+        oid = publish_bytes(store, b"weights", why=exactly(of_forge([url]))).oid
+        store.access.rules.set_forge(url, is_open=True)
+        assert store.access.is_public(oid)
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        asyncio.run(check(store))
+        assert not store.access.is_public(oid)

@@ -225,3 +225,20 @@ def test_no_reader_has_two_versions_in_a_seeded_walk(machine, new_node):
     assert [each for each in loads if len(each) > 1] == []
     assert len(set().union(*loads)) > 2, "the name has switched between loads"
     assert (machine.keep() / SHARDS[0]).read_bytes().startswith(b"%8d" % 8)
+
+
+def test_a_version_of_many_files_is_watched(tmp_path):
+    for number in range(5000):
+        (tmp_path / f"{number}.txt").touch()
+    (tmp_path / "w.bin").touch()
+
+    async def run():
+        now = [0.0]
+        with closing(Loads(Settings, lambda: now[0])) as loads:
+            await loads.watch([str(tmp_path)])
+            now[0] = 1e6
+            assert loads.wait(str(tmp_path)) is None
+            (tmp_path / "7.txt").read_bytes()
+            assert loads.wait(str(tmp_path)) is not None
+
+    asyncio.run(run())

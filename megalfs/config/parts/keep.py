@@ -73,7 +73,7 @@ class Subscriptions(Part, frozen=True):
         Mark.CHANGEABLE,
         """How long each replaced version stays, for programs that are loading it. It is removed sooner if space is
         needed, and later if a program has it open. "": an hour, and unless keep_versions is set, only for the
-        last two.""",
+        last two; on a network file system, until `megalfs gc`.""",
     ] = None
     keep_load_wait: Annotated[
         Duration,

@@ -41,7 +41,8 @@ class Loading:
 
     def opened(self, path: str, now: float, *, wait_s: float, own: Mapping[str, int]) -> None:
         """A program has opened a file, which `held` does not include yet. `own` is as for `wait`."""
-        if now >= self.wait(wait_s=wait_s, own=own).until:
+        is_recent = now < self._opened_at + min(wait_s, SETTLE_S)  # `wait` costs a look at every file
+        if not is_recent and now >= self.wait(wait_s=wait_s, own=own).until:
             rest_s = wait_s if self._unfinished(own) else min(wait_s, SETTLE_S)
             self._opened = {each: at for each, at in self._opened.items() if now < at + rest_s}  # polled
             self._opened_at = -inf

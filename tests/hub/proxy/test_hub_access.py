@@ -589,3 +589,19 @@ def test_a_redirect_to_the_hubs_own_refusal_admits_nobody(hub, monkeypatch):
     reach.guide(hub.url)
     with pytest.raises(HubClosedError):
         Hub(hub.url).check_access(HfRepo.parse(NAME), "main", "model.bin")
+
+
+def test_a_file_turns_private_although_its_list_was_dropped(tmp_path, hub, monkeypatch):
+    repository = hub.add(NAME, FILES)
+    monkeypatch.setattr("megalfs.hub.answers.KEPT_MAX", 0)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, FILE + "model.bin")).body == WEIGHTS
+            await until(lambda: node.may_read(None, oid_of(WEIGHTS)))
+            repository.is_private = True
+            let_answers_expire(monkeypatch)
+            assert (await get(node, FILE + "model.bin")).status == 401
+            assert not node.may_read(None, oid_of(WEIGHTS))
+
+    asyncio.run(run())

@@ -293,6 +293,7 @@ def test_milestones_go_to_a_bucket_from_which_a_new_cluster_goes_on(lan):
     assert steps(lan["head"], lan["one"]) == [5, 5]
     assert {step for step, each in versions(lan["head"]).items() if each["bucket"]} == {2, 4}
     lan["one"].ok(job(f"assert restore(run({options}), version='step-2') == 2"))
+    lan["one"].ok("megalfs publish run7@step-2 --name run7")
 
     for each in ("head", "one"):
         lan[each].close()
@@ -300,5 +301,5 @@ def test_milestones_go_to_a_bucket_from_which_a_new_cluster_goes_on(lan):
     start_cluster(lan, "new", "other")
     lan["new"].environ |= LOGIN
     assert "has not restored" in lan["new"].run(job(f"save(run({options}), 2)")).err
-    lan["new"].ok(job(f"c = run({options}); assert restore(c) == 4; save(c, 5)"))
+    lan["new"].ok(job(f"c = run({options}); assert restore(c) == 2; save(c, 5)"))
     assert steps(lan["new"], lan["other"]) == [5, 5]
