@@ -354,7 +354,11 @@ async def _heard(
     for key, offer in asked.unaccepted.items():
         if key != own and not offer.signed.record.is_echo:
             names.doubts(f"{offer.endpoint} has '{shown}' signed by {key}, which is not trusted here")
-    if any(each.record.seq < known_here.get(each.key, 0) for each in found):
+    # A keeper rests after this lookup. So it must also notice now that one peer is behind another.
+    is_peer_behind = any(
+        one.key == other.key and one.record.seq < other.record.seq for one in of_peers for other in of_peers
+    )
+    if is_peer_behind or any(each.record.seq < known_here.get(each.key, 0) for each in found):
         names.doubts(f"a source offers an older '{shown}' than is known here")
     return found
 
