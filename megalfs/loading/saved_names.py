@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from msgspec import Struct
 
+from megalfs.training.models import as_saved, is_adapted, library_model, of_adapter
+
 _SAME_NUMBERS = {"contiguous", "clone"}
 _SAME_ORDER = {"reshape", "view", "flatten", "unflatten", "squeeze", "unsqueeze"}
 
@@ -32,34 +34,20 @@ class Saved(Struct, frozen=True):
 def layouts_of(model: Any, tensors: Mapping[str, Any]) -> Iterator[dict[str, Saved]]:
     """The ways in which files may name a model's tensors, the likeliest first."""
     own = {name: Saved(tuple(each.shape), [each]) for name, each in tensors.items()}
-    while isinstance(model, torch.nn.Module) and (inner := _wrapped_by(model)) is not None:
-        model = inner
-    if isinstance(getattr(model, "peft_config", None), dict):
-        from peft import get_peft_model_state_dict
-
-        adapter = get_peft_model_state_dict(model, dict(tensors))
+    if (inner := library_model(model)) is not None and is_adapted(inner):
+        adapter = of_adapter(inner, dict(tensors)).tensors
         yield {name: Saved(tuple(each.shape), [each]) for name, each in adapter.items()}
-    elif hasattr(model, "base_model_prefix"):
-        yield (saved := _as_transformers_saves(model, tensors) or own)
-        yield {name.removeprefix(f"{model.base_model_prefix}."): each for name, each in saved.items()}
+    elif inner is not None:
+        yield (saved := _traced(inner, tensors))
+        yield {name.removeprefix(f"{inner.base_model_prefix}."): each for name, each in saved.items()}
     yield own
 
 
-def _wrapped_by(model: Any) -> Any:
-    """The model inside torch.compile or DDP; None if this is none of them."""
-    children = dict(model.named_children())
-    return next(iter(children.values())) if children.keys() in ({"_orig_mod"}, {"module"}) else None
-
-
-def _as_transformers_saves(model: Any, tensors: Mapping[str, Any]) -> dict[str, Saved] | None:
-    try:
-        from transformers.core_model_loading import revert_weight_conversion
-    except ImportError:  # before version 5, it saves the state_dict as it is
-        return None
+def _traced(model: Any, tensors: Mapping[str, Any]) -> dict[str, Saved]:
     tracing = _Tracing()
     stand_ins = {name: tracing.stand_in(each) for name, each in tensors.items()}
     with tracing:
-        converted = revert_weight_conversion(model, stand_ins)
+        converted = as_saved(model, stand_ins)
     return {name: Saved(tuple(each.shape), tracing.views_of(each)) for name, each in converted.items()}
 
 

@@ -14,11 +14,8 @@ from msgspec import Struct
 from megalfs.engine.formats.state_dict import has_dtensors, unwrapped
 from megalfs.errors import UsageError
 
-_WRAPPED = (
-    {"_orig_mod"},
-    {"module"},
-    {"_fsdp_wrapped_module"},
-)  # by torch.compile, DDP or DeepSpeed, and FSDP
+# By torch.compile, DDP or DeepSpeed, and FSDP.
+_WRAPPED = ({"_orig_mod"}, {"module"}, {"_fsdp_wrapped_module"})
 _LAYER = re.compile(r".*?\.\d+\.|")
 
 
@@ -43,25 +40,36 @@ def is_sharded(source: Any) -> bool:
 
 def weights_of(source: Any) -> StepWeights:
     """Raises UsageError unless it gets a model or a dict of tensors."""
-    model = source
-    while hasattr(model, "named_children") and not _is_saved_by_itself(model):
-        children = dict(model.named_children())
-        model = next(iter(children.values())) if children.keys() in _WRAPPED else None
-    if not _is_saved_by_itself(model):
+    model = library_model(source)
+    if model is None:
         return StepWeights(unwrapped(source))
     tensors = unwrapped(source.state_dict())
-    if _is_of("peft", "PeftModel", model) or getattr(model, "_hf_peft_config_loaded", False):
-        return _of_adapter(model, tensors)
+    if is_adapted(model):
+        return of_adapter(model, tensors)
     if (quantizer := getattr(model, "hf_quantizer", None)) is not None:
         own, metadata = quantizer.get_state_dict_and_metadata(model)
         if metadata or not quantizer.is_serializable():
             hint = "write it with save_pretrained, and publish that directory with --live"
             raise UsageError(f"the weights of {type(quantizer).__name__} cannot be pushed", hint=hint)
         tensors = unwrapped(own or tensors)
-    tensors = _converted(model, _without_unsaved(model, tensors))
+    tensors = as_saved(model, _without_unsaved(model, tensors))
     marks = getattr(model, "_keep_in_fp32_modules_strict", None) or ()
     wide = frozenset(name for name in tensors if any(re.search(each, name) for each in marks))
     return StepWeights(tensors, False, partial(_write_config, model), wide)
+
+
+def library_model(source: Any) -> Any:
+    """The model of transformers or peft that this is or wraps; None for anything else."""
+    model = source
+    while hasattr(model, "named_children") and not _is_saved_by_itself(model):
+        children = dict(model.named_children())
+        model = next(iter(children.values())) if children.keys() in _WRAPPED else None
+    return model if _is_saved_by_itself(model) else None
+
+
+def is_adapted(model: Any) -> bool:
+    """Whether such a model saves only its adapter."""
+    return _is_of("peft", "PeftModel", model) or getattr(model, "_hf_peft_config_loaded", False)
 
 
 def _is_of(library: str, kind: str, model: object) -> bool:
@@ -74,7 +82,7 @@ def _is_saved_by_itself(model: object) -> bool:
     )
 
 
-def _of_adapter(model: Any, tensors: dict[str, Any]) -> StepWeights:
+def of_adapter(model: Any, tensors: dict[str, Any]) -> StepWeights:
     """Either peft has wrapped the model, or transformers has put an adapter into it."""
     is_wrapped = _is_of("peft", "PeftModel", model)
     active = model.active_adapters if is_wrapped else model.active_adapters()
@@ -103,7 +111,7 @@ def _without_unsaved(model: Any, tensors: Mapping[str, Any]) -> dict[str, Any]:
     return {name: each for name, each in tensors.items() if name not in unsaved}
 
 
-def _converted(model: Any, tensors: dict[str, Any]) -> dict[str, Any]:
+def as_saved(model: Any, tensors: dict[str, Any]) -> dict[str, Any]:
     """The tensors as files have them. The experts of a layer are one tensor in memory, for example."""
     loading = sys.modules.get("transformers.core_model_loading")
     if loading is None:  # before version 5, transformers saves the state_dict as it is
