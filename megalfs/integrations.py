@@ -66,11 +66,11 @@ def for_user(
 
         schemes.append(CatalogScheme.of(environ, settings, options.proxies, options.include, options.exclude))
     if candidates := frozenset(each for each in targets if _may_be_tracked(each)):
-        from megalfs.git.lfs.worktree.tracked import TrackedScheme
+        from megalfs.lfs.worktree.tracked import TrackedScheme
 
         schemes.append(TrackedScheme(candidates))
     if options.dest is None and not options.delete and _may_be_in_work_tree(targets, environ):
-        from megalfs.git.lfs.worktree.scheme import WorkTreeScheme
+        from megalfs.lfs.worktree.scheme import WorkTreeScheme
 
         schemes.append(WorkTreeScheme())
     return replace(options, sources=sources, schemes=schemes)

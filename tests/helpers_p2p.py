@@ -26,10 +26,10 @@ from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError
-from megalfs.forge.helpers.service import repo_layer
 from megalfs.forge.repos.p2p import P2pOptions
 from megalfs.forge.repos.push_log import read_pushes
 from megalfs.forge.repos.table import Repos
+from megalfs.remotes.service import repo_layer
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
 

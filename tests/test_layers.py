@@ -26,7 +26,7 @@ ENGINE = [
 BASICS = {"errors", "version", "syntax", "config", "buffers", "cpus", "redact", "on_disk"}
 # The top folders above the engine. Each imports only those before it.
 ORDER = [
-    *("catalogs", "stored", "hub", "git", "forge", "send", "keep", "fleet", "integrations"),
+    *("catalogs", "stored", "hub", "git", "forge", "lfs", "remotes", "send", "keep", "fleet", "integrations"),
     *("api", "devices", "training", "loading", "checkpoints", "dcp", "cli"),
 ]
 # For each layer, the layers or single modules that it may import. Unlisted modules import nothing from megalfs.
@@ -34,7 +34,8 @@ ALLOWED = {
     **{layer: {*ENGINE[:place], *BASICS} for place, layer in enumerate(ENGINE)},
     **{layer: {*ORDER[:place], *ENGINE, *BASICS} for place, layer in enumerate(ORDER)},
     "engine.net": {*ENGINE[:4], *BASICS},
-    "git": {"forge.for_lfs", *ENGINE, *BASICS},
+    "lfs": {"forge.for_lfs", "forge.repos.shared_objects", "git", *ENGINE, *BASICS},
+    "git": {*ENGINE, *BASICS},
     "forge": {"git", *ENGINE, *BASICS},
     "send": {*ENGINE, *BASICS},
     "config": {"syntax", "errors", "on_disk"},

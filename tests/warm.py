@@ -42,11 +42,11 @@ PATIENCE = REPOSITORY / "tests" / "patient" / "sitecustomize.py"
 PATIENT = {"PYTHONPATH": f"{REPOSITORY}{os.pathsep}{PATIENCE.parent}"}  # commands with it run that file first
 ENTRIES = {
     "megalfs": "megalfs.cli.main",
-    "git-remote-p2p": "megalfs.forge.helpers.remote_helper",
-    "git-remote-megalfs": "megalfs.forge.helpers.remote_helper",
-    "git-remote-gittorrent": "megalfs.forge.helpers.gittorrent_helper",
-    "git-remote-mega": "megalfs.forge.helpers.remote_helper",
-    "git-remote-mango": "megalfs.forge.mango.mango_helper",
+    "git-remote-p2p": "megalfs.remotes.remote_helper",
+    "git-remote-megalfs": "megalfs.remotes.remote_helper",
+    "git-remote-gittorrent": "megalfs.remotes.gittorrent_helper",
+    "git-remote-mega": "megalfs.remotes.remote_helper",
+    "git-remote-mango": "megalfs.remotes.mango_helper",
 }
 CLIENT = """\
 #!{python} -IS

@@ -149,7 +149,7 @@ class Node:
             raise
 
     def _services(self) -> list[ServiceFactory]:
-        from megalfs.git.lfs.service import git_services
+        from megalfs.lfs.service import git_services
 
         return list(git_services())
 

@@ -20,7 +20,7 @@ from megalfs import on_disk
 from megalfs.cli.ui import count_text, size_text
 from megalfs.engine.net.free_threads import has_lock
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError
-from megalfs.git.lfs.doctor import Finding, examine
+from megalfs.lfs.doctor import Finding, examine
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context

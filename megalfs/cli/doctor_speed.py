@@ -22,7 +22,7 @@ from megalfs.engine.protocol.width import LANES_MAX
 from megalfs.engine.swarm import speed
 from megalfs.engine.swarm.peers import Peers
 from megalfs.errors import NotAuthorisedError
-from megalfs.git.lfs.doctor import Finding
+from megalfs.lfs.doctor import Finding
 from megalfs.syntax.hostport import HostPort
 
 if TYPE_CHECKING:

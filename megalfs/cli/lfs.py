@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.git.lfs.setup import Scope
-    from megalfs.git.lfs.worktree.worktree import WorkTree
+    from megalfs.lfs.worktree.worktree import WorkTree
 
 PRUNE_S_MAX = 600.0
 TRACKERS_S_MAX = 10.0
@@ -98,7 +98,7 @@ def _scope(context: Context) -> Scope:
 def _install(context: Context) -> int:
     from megalfs.errors import StoreError
     from megalfs.git.lfs.setup import git, install
-    from megalfs.git.lfs.worktree.worktree import WorkTree
+    from megalfs.lfs.worktree.worktree import WorkTree
 
     is_new = install(_scope(context))
     tree = WorkTree.find(Path.cwd())
@@ -125,10 +125,10 @@ def _uninstall(context: Context) -> int:
 def _init_repo(context: Context) -> int:
     from megalfs.engine.net.event_loop import run_loop
     from megalfs.errors import NotFoundError
-    from megalfs.git.lfs.init_repo import init_repository
     from megalfs.git.lfs.lookup import CONFIG_NAME
     from megalfs.git.lfs.setup import LFSCONFIG
-    from megalfs.git.lfs.worktree.worktree import WorkTree
+    from megalfs.lfs.init_repo import init_repository
+    from megalfs.lfs.worktree.worktree import WorkTree
 
     args, tree = context.args, WorkTree.find(Path.cwd())
     if tree is None:
@@ -165,8 +165,8 @@ def _readers_line(context: Context, tree: WorkTree) -> str:
     from megalfs.engine.store.readers_text import readers_text
     from megalfs.engine.store.reasons import PUBLIC, readers_of
     from megalfs.forge.repos.bundle_access import of_repo
+    from megalfs.forge.repos.shared_objects import repo_with
     from megalfs.git.lfs.forges import OF_UNKNOWN_FORGE
-    from megalfs.git.lfs.shared_objects import repo_with
 
     settings = context.settings()
     with context.store(create=True) as store:
@@ -198,8 +198,8 @@ def _prune(context: Context) -> int:
     from megalfs.cli.ui import size_text
     from megalfs.engine.node.local_node import post_node, running_node
     from megalfs.errors import UsageError
-    from megalfs.git.lfs.prune import CHUNKS_SHOWN
-    from megalfs.git.lfs.worktree.worktree import WorkTree
+    from megalfs.lfs.prune import CHUNKS_SHOWN
+    from megalfs.lfs.worktree.worktree import WorkTree
 
     args, ui, root = context.args, context.ui, context.root(create=False)
     tree = WorkTree.find(Path.cwd())
@@ -244,7 +244,7 @@ def _prune(context: Context) -> int:
 
 def _token(context: Context) -> int:
     from megalfs.errors import UsageError
-    from megalfs.git.lfs.server.users import Users
+    from megalfs.lfs.server.users import Users
 
     name, users = context.args.name, Users(context.root(create=True))
     if name is None and context.args.revoke:
@@ -274,8 +274,8 @@ def _node(context: Context) -> int:
     from megalfs.cli.running import run_until_signal
     from megalfs.config.loading import unknown_variable_warnings
     from megalfs.engine.api import PULL_PORTS, run_node
-    from megalfs.git.lfs.idle import ends_alone
-    from megalfs.git.lfs.service import git_services
+    from megalfs.lfs.idle import ends_alone
+    from megalfs.lfs.service import git_services
     from megalfs.syntax.hostport import HostPort
 
     # By default a node that pulls also shares, on all interfaces.

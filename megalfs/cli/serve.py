@@ -222,7 +222,7 @@ def _services(context: Context, *, is_tracker: bool, has_links: bool) -> list[Se
     from megalfs.catalogs.aliases import AliasService
     from megalfs.fleet.service import FleetService
     from megalfs.fleet.versions import VersionsService
-    from megalfs.git.lfs.service import git_services
+    from megalfs.lfs.service import git_services
     from megalfs.stored.service import CheckpointService
 
     return [
@@ -277,13 +277,13 @@ def _begin_log(context: Context, *, serves: bool) -> None:
 
 def _links(context: Context) -> list[ServiceFactory]:
     """The services for links, gossip, repositories and subscriptions, set up from flags and settings."""
-    from megalfs.forge.helpers.service import repo_layer
     from megalfs.forge.repos.p2p import P2pOptions
     from megalfs.hub.cache.cache import HfCache
     from megalfs.hub.client import Hub
     from megalfs.hub.login import hf_token
     from megalfs.hub.pull.target import HfAccess
     from megalfs.keep.keeper import Keeper
+    from megalfs.remotes.service import repo_layer
 
     settings = context.settings()
     options = P2pOptions(

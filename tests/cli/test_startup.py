@@ -96,7 +96,7 @@ def test_each_family_lists_the_commands_that_it_adds():
 
 
 PROGRAM = """
-import sys, megalfs.cli.main, megalfs.forge.helpers.service, megalfs.forge.helpers.direct
+import sys, megalfs.cli.main, megalfs.remotes.service, megalfs.remotes.direct
 megalfs.cli.main.make_parser()
 print(*sys.modules)
 """
@@ -105,7 +105,7 @@ OPTIONAL = {"mango", "ethereum", "ipfs", "json_rpc", "bitcoin", "social", "bridg
 
 def test_optional_parts_are_not_imported() -> None:
     loaded = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True).split()
-    assert "megalfs.forge.helpers.service" in loaded
+    assert "megalfs.remotes.service" in loaded
     assert {path.stem for path in (REPOSITORY / "megalfs").rglob("*")} >= OPTIONAL
     ours = [name for name in loaded if re.match(r"megalfs\.(?!cli|forge\.commands)", name)]
     assert [name for name in ours if OPTIONAL & set(name.split("."))] == []

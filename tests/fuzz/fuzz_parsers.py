@@ -41,7 +41,6 @@ from megalfs.forge.board.core.notes import Note, NoteAuthor
 from megalfs.forge.dht.core import bencode
 from megalfs.forge.dht.core.cards import Card
 from megalfs.forge.dht.core.server_urls import ServerUrl
-from megalfs.forge.helpers.lfs_links import parse_offer
 from megalfs.forge.repos.core.announcements import FileBody, NodeBody, announce, parse_announcement
 from megalfs.forge.repos.core.bundle_protocol import Chunk, Start
 from megalfs.forge.repos.core.bundle_protocol import decode as decode_bundle
@@ -52,6 +51,7 @@ from megalfs.forge.repos.core.gossip_frames import encode as encode_gossip
 from megalfs.forge.repos.core.repo_state import BundleRef, RepoState, SignedState
 from megalfs.forge.repos.core.repoid import RepoId, RepoUrl
 from megalfs.hub.private import parsing
+from megalfs.remotes.lfs_links import parse_offer
 from megalfs.syntax.hostport import HostPort
 
 OID = Oid(bytes(range(32)))

@@ -24,8 +24,8 @@ from megalfs.engine.store.root import Root
 from megalfs.engine.writing.partial import Partial
 from megalfs.engine.writing.write_group import NewFile, record_group, write_group
 from megalfs.errors import MegalfsError
-from megalfs.git.lfs.transfers import whole
-from megalfs.git.lfs.transfers.unsynced import Unsynced
+from megalfs.lfs.transfers import whole
+from megalfs.lfs.transfers.unsynced import Unsynced
 
 CONTENT = Random(3).randbytes(8 << 20)
 # An ext4 whose image has room for all metadata, but for little else. The mounts end with the process.

@@ -58,7 +58,7 @@ def clone(context: Context) -> int:
 def _count_pointers(output: Path) -> int:
     """Counts the pointer files in a clone that was made without git-lfs."""
     from megalfs.engine.pull.patterns import Filter
-    from megalfs.git.lfs.worktree.worktree import WorkTree
+    from megalfs.lfs.worktree.worktree import WorkTree
 
     tree = WorkTree.find(output)
     return sum(1 for _ in tree.pointers(tree.top, Filter())) if tree is not None else 0

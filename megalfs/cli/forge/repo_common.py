@@ -58,7 +58,7 @@ def named_repo(context: Context, repos: Repos) -> Repo:
     if ":" not in text or text.startswith("did:repo:"):
         return find_repository(repos, text)
     from megalfs.config import api_proxies
-    from megalfs.forge.helpers.direct import learn_name
+    from megalfs.remotes.direct import learn_name
 
     learn_name(context.root_path, text, context.settings(), api_proxies(context.environ), context.ui.note)
     url = repos.nodes.parse_url(text)

@@ -21,13 +21,13 @@ def add_commands(commands: Commands) -> None:
 
 
 def _find(context: Context) -> int:
-    from megalfs.forge.helpers.helper_protocol import FIND, ask
-    from megalfs.forge.helpers.remote_helper import connect_node, connect_socket
+    from megalfs.remotes.helper_protocol import FIND, ask
+    from megalfs.remotes.remote_helper import connect_node, connect_socket
 
     with ExitStack() as stack:
         node = connect_node(context.root_path)
         if node is None:
-            from megalfs.forge.helpers.temporary_node import temporary_node
+            from megalfs.remotes.temporary_node import temporary_node
 
             node = connect_socket(stack.enter_context(temporary_node(context.root_path, context.settings())))
         if node is None:

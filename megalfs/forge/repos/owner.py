@@ -51,11 +51,11 @@ from megalfs.forge.repos.shared import (
     shared_refs,
     snapshot,
 )
+from megalfs.forge.repos.shared_objects import SharedLfs
 from megalfs.forge.repos.table import Repo, Repos
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import Objects
 from megalfs.git.lfs.pointers import referenced
-from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.syntax.node_key import NodeKey
 
 if TYPE_CHECKING:

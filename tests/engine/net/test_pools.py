@@ -17,12 +17,12 @@ from megalfs.engine.net import threads
 from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
-from megalfs.git.lfs.service import LfsService
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.client import Hub
 from megalfs.hub.proxy.gateway import HubGateway
 from megalfs.hub.pull.opening import open_weights
 from megalfs.hub.pull.target import HfAccess, HfTarget
+from megalfs.lfs.service import LfsService
 from megalfs.syntax.sources import Sources
 
 NAMES = ("a", "b", "c", "d")

@@ -28,10 +28,10 @@ from megalfs.engine.swarm import calls
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, UsageError
 from megalfs.fleet.service import FleetService
 from megalfs.fleet.versions import VersionsService
-from megalfs.forge.helpers.service import repo_layer
 from megalfs.forge.repos.p2p import P2pOptions
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.proxy.gateway import HubGateway
+from megalfs.remotes.service import repo_layer
 from megalfs.send.protocol import STOP
 from megalfs.send.sender import SendingNode
 from megalfs.stored.service import CheckpointService

@@ -36,9 +36,9 @@ from megalfs.engine.swarm.questions import (
 )
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.fleet.service import FLEET_STATE, FleetService
-from megalfs.git.lfs.service import LfsService
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.proxy.gateway import HubGateway
+from megalfs.lfs.service import LfsService
 from megalfs.syntax.sources import Sources
 
 FRIEND = SigningKey(bytes([1]) * 32).public

@@ -27,8 +27,8 @@ from megalfs.engine.writing.originals import Originals
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, SpaceError, StoreError
 from megalfs.forge.repos.table import Repos
 from megalfs.git.lfs.trackers import RepositoryTrackers
-from megalfs.git.lfs.transfers.unsynced import Unsynced
 from megalfs.hub.cache.found import take_up_found
+from megalfs.lfs.transfers.unsynced import Unsynced
 
 KEY = SigningKey(bytes(32)).public
 READS = (Path, "open"), (builtins, "open"), (os, "open"), (os, "listdir"), (os, "scandir")

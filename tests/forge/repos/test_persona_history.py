@@ -10,7 +10,6 @@ import pytest
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import PolicyError, TemporaryError
-from megalfs.forge.helpers import gittorrent_helper, remote_helper
 from megalfs.forge.personas import Persona, create_persona
 from megalfs.forge.repos.owner import publish_repository
 from megalfs.forge.repos.push_log import push_log
@@ -18,6 +17,7 @@ from megalfs.forge.repos.server import GitServing
 from megalfs.forge.repos.shared import add_repository
 from megalfs.forge.repos.table import Repos
 from megalfs.git.gitcmd import run_git
+from megalfs.remotes import gittorrent_helper, remote_helper
 
 GHOST = "ghost <ghost@persona.invalid> 1700000000 +0000"
 BOB = "Bob <bob@example.org> 1700000000 +0000"

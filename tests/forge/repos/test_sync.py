@@ -20,7 +20,6 @@ from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import NotFoundError
 from megalfs.forge.board import note_sync
 from megalfs.forge.board.bridges import relays
-from megalfs.forge.helpers.service import RepoLayer
 from megalfs.forge.repos import sync
 from megalfs.forge.repos.core.announcements import NodeBody, RepoBody
 from megalfs.forge.repos.core.repoid import RepoId
@@ -30,6 +29,7 @@ from megalfs.forge.repos.known_nodes import KnownNode
 from megalfs.forge.repos.repo_queue import RepoQueue
 from megalfs.forge.repos.shared import DEFAULT_BRANCH, head_of
 from megalfs.git.gitcmd import run_git
+from megalfs.remotes.service import RepoLayer
 
 
 @pytest.mark.parametrize(

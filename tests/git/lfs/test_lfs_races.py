@@ -23,8 +23,8 @@ from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError, StoreError
 from megalfs.git.lfs.objects import Intake
-from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.transfer import Transfer
+from megalfs.lfs.service import LfsService
 
 SERVER = "http://127.0.0.1:1/a.git/info/lfs"  # never dialled: `Forge` replaces the session
 CONTENTS = {Oid(sha256(data).digest()): data for data in (b"%04d" % number for number in range(24))}
@@ -148,9 +148,9 @@ def test_each_upload_ends_and_done_means_stored(
     monkeypatch.setattr(Intake, "take_in", lambda *_, **__: asyncio.sleep(rng.choice([0, 0.1, 20])))
     monkeypatch.setattr(Intake, "take_all", lambda *_: asyncio.sleep(rng.choice([0, 0.1, 20]), {}))
     monkeypatch.setattr(
-        "megalfs.git.lfs.transfers.destinations._pushed_sizes", lambda _: dict.fromkeys(CONTENTS, 4)
+        "megalfs.lfs.transfers.destinations._pushed_sizes", lambda _: dict.fromkeys(CONTENTS, 4)
     )
-    monkeypatch.setattr("megalfs.git.lfs.transfers.uploads.PROGRESS_S", None)  # its timer would hide a hang
+    monkeypatch.setattr("megalfs.lfs.transfers.uploads.PROGRESS_S", None)  # its timer would hide a hang
     done = run(push_twice(store, tmp_path, forge, rng, fault_share))
     if not fault_share:
         assert done == 2 * len(CONTENTS)
@@ -201,5 +201,5 @@ def test_agents_continue_when_prefetching_fails(
         )
         await service.close()
 
-    monkeypatch.setattr("megalfs.git.lfs.transfers.small._small_objects", fail)
+    monkeypatch.setattr("megalfs.lfs.transfers.small._small_objects", fail)
     run(scene())

@@ -25,11 +25,11 @@ from megalfs.forge.repos.shared import add_repository
 from megalfs.forge.repos.table import Repos
 from megalfs.git.lfs.client.client import LfsClient, UploadTarget
 from megalfs.git.lfs.objects import object_path
-from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.transfer import Action
-from megalfs.git.lfs.transfers import whole
-from megalfs.git.lfs.transfers.delivery import Delivery
-from megalfs.git.lfs.transfers.unsynced import Unsynced
+from megalfs.lfs.service import LfsService
+from megalfs.lfs.transfers import whole
+from megalfs.lfs.transfers.delivery import Delivery
+from megalfs.lfs.transfers.unsynced import Unsynced
 
 DATA = random_bytes(100_000)
 OID = Oid(sha256(DATA).digest())

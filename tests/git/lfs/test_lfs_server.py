@@ -34,9 +34,9 @@ from megalfs.errors import (
 )
 from megalfs.git.lfs import objects
 from megalfs.git.lfs.client.client import LfsClient
-from megalfs.git.lfs.server.locks import LockedError, Locks
-from megalfs.git.lfs.service import LfsService
-from megalfs.git.lfs.transfers import downloads
+from megalfs.lfs.server.locks import LockedError, Locks
+from megalfs.lfs.service import LfsService
+from megalfs.lfs.transfers import downloads
 
 __all__ = ["new_person"]
 

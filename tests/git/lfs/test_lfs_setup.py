@@ -19,14 +19,14 @@ from megalfs.config import Settings
 from megalfs.engine.publish.ingest import publish
 from megalfs.engine.pull.patterns import Filter
 from megalfs.errors import ConfigError
-from megalfs.forge.helpers import gittorrent_helper, remote_helper
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.lookup import RepositoryFile, find_sources
 from megalfs.git.lfs.server_url import as_reached, server_of
 from megalfs.git.lfs.setup import stub_path
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.git.lfs.transfers.unsynced import Unsynced
-from megalfs.git.lfs.worktree.worktree import WorkTree
+from megalfs.lfs.transfers.unsynced import Unsynced
+from megalfs.lfs.worktree.worktree import WorkTree
+from megalfs.remotes import gittorrent_helper, remote_helper
 from megalfs.syntax.hostport import HostPort
 
 __all__ = ["new_person"]

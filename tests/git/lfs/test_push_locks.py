@@ -9,10 +9,10 @@ import pytest
 
 from megalfs.git.agent import push as agent_push
 from megalfs.git.agent.push import Push
-from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.setup import clone_settings, settle_clone, stub_path
-from megalfs.git.lfs.worktree.git_index import refresh
 from megalfs.git.lfs_settings import LfsSettings
+from megalfs.lfs.service import LfsService
+from megalfs.lfs.worktree.git_index import refresh
 
 SERVER = "https://forge.example/team/model.git/info/lfs"
 SSH = "ssh://git@forge.example/team/model.git"

@@ -20,8 +20,8 @@ from megalfs.git.lfs.client.requests import Requests, directory_of
 from megalfs.git.lfs.client.short_gets import ShortGets
 from megalfs.git.lfs.git_user import GIT_USER, GitUser
 from megalfs.git.lfs.transfer import Action
-from megalfs.git.lfs.transfers.whole import WholeDownloads
 from megalfs.git.lfs_settings import LfsSettings
+from megalfs.lfs.transfers.whole import WholeDownloads
 
 __all__ = ["url"]
 

@@ -21,10 +21,10 @@ from megalfs.engine.node.node import PeerNode
 from megalfs.errors import StoreError, TemporaryError
 from megalfs.fleet.service import FleetService
 from megalfs.fleet.versions import VersionsService
-from megalfs.forge.helpers.service import repo_layer
 from megalfs.forge.repos.p2p import P2pOptions
 from megalfs.hub.cache.cache import HfCache
 from megalfs.hub.proxy.gateway import HubGateway
+from megalfs.remotes.service import repo_layer
 from megalfs.syntax.hostport import HostPort
 
 OID = "ab" * 32

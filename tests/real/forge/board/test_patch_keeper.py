@@ -20,11 +20,11 @@ from megalfs.forge.board.core.notes import MERGED, NoteAuthor
 from megalfs.forge.board.note_sync import NoteSync
 from megalfs.forge.board.patch_refs import has_changes
 from megalfs.forge.board.patches import PatchKeeper
-from megalfs.forge.helpers.service import repo_layer
 from megalfs.forge.repos.p2p import P2pOptions
 from megalfs.forge.repos.table import Repos
 from megalfs.forge.repos.transfer import BundleTransfer
 from megalfs.git.gitcmd import parse_git_version
+from megalfs.remotes.service import repo_layer
 from megalfs.syntax.hostport import HostPort
 
 

@@ -19,10 +19,10 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.dial import open_stream
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.errors import TemporaryError
-from megalfs.forge.helpers.helper_socket import LocalApi
 from megalfs.forge.repos import sync
 from megalfs.forge.repos.core.bundle_protocol import BundleReceiver, decode, encode
 from megalfs.forge.repos.transfer import BundleTransfer
+from megalfs.remotes.helper_socket import LocalApi
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
 

@@ -40,10 +40,10 @@ from megalfs.engine.pull.blob.blob import Pull
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import NotFoundError
-from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.setup import stub_path
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.git.lfs.transfers.downloads import LATE_BYTES_MIN, WAIT_AGAIN_S, WAIT_PEERS_S, Downloads
+from megalfs.lfs.service import LfsService
+from megalfs.lfs.transfers.downloads import LATE_BYTES_MIN, WAIT_AGAIN_S, WAIT_PEERS_S, Downloads
 from megalfs.syntax.hostport import HostPort
 
 __all__ = ["new_person"]
@@ -211,7 +211,7 @@ def test_a_run_waits_for_peers_once_for_all_unavailable_objects(
         await fetch(service.downloads, "one run", range(5, 6))
         await service.close()
 
-    monkeypatch.setattr("megalfs.git.lfs.transfers.downloads.Pull", FailingPull)
+    monkeypatch.setattr("megalfs.lfs.transfers.downloads.Pull", FailingPull)
     with Store(Root.open(tmp_path / "root", create=True)) as store:
         asyncio.run(fetch_all())
     assert waits == [WAIT_PEERS_S, *[WAIT_AGAIN_S] * 3, WAIT_PEERS_S, WAIT_PEERS_S]

@@ -20,10 +20,10 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.peer.dial import open_stream
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
+from megalfs.forge.repos.shared_objects import is_shown
 from megalfs.forge.repos.table import Repos
-from megalfs.git.lfs.copies import leaves_room
-from megalfs.git.lfs.remote import PUT, decode, encode
-from megalfs.git.lfs.shared_objects import is_shown
+from megalfs.lfs.copies import leaves_room
+from megalfs.lfs.remote import PUT, decode, encode
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
 

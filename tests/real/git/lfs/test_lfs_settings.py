@@ -26,7 +26,7 @@ from megalfs.git.agent.login import log_in
 from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.git_user import GIT_USER, GitUser
 from megalfs.git.lfs.server_url import usual_server
-from megalfs.git.lfs.worktree.worktree import WorkTree
+from megalfs.lfs.worktree.worktree import WorkTree
 
 pytestmark = requires_git_lfs
 

@@ -14,8 +14,8 @@ from processes import wait_until
 
 from megalfs.engine.formats.pointer import Pointer
 from megalfs.errors import BusyError, StoreError
-from megalfs.git.lfs.worktree.git_index import outlive, refresh, with_stats
-from megalfs.git.lfs.worktree.worktree import Filter
+from megalfs.lfs.worktree.git_index import outlive, refresh, with_stats
+from megalfs.lfs.worktree.worktree import Filter
 
 __all__ = ["new_person"]
 
@@ -205,7 +205,7 @@ def test_patterns(pattern: str, wanted: list[str], unwanted: list[str]) -> None:
 KILLED = """
 import os, sys
 from megalfs.cli.main import main
-from megalfs.git.lfs.worktree.worktree import WorkTreePull
+from megalfs.lfs.worktree.worktree import WorkTreePull
 from megalfs.engine.store.records import Records
 {} = lambda *_, **__: os._exit(137)
 main(sys.argv[1:], os.environ)

@@ -18,10 +18,10 @@ from megalfs.engine.node.node import PeerNode
 from megalfs.engine.protocol.signing import SigningKey
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
-from megalfs.forge.helpers.helper_protocol import SOCKET_NAME
-from megalfs.forge.helpers.service import RepoLayer
 from megalfs.forge.repos.p2p import P2pOptions
 from megalfs.forge.repos.table import Repos
+from megalfs.remotes.helper_protocol import SOCKET_NAME
+from megalfs.remotes.service import RepoLayer
 from megalfs.syntax.hostport import HostPort
 
 _LOOPBACK = HostPort("127.0.0.1", 0)

@@ -18,7 +18,7 @@ from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.protocol.tally import LOGIN_PHASE, Snapshot
 from megalfs.engine.store.reasons import NO_SHARE, PUBLIC, Reasons, decode_reasons
 from megalfs.errors import CancelledByUserError, MegalfsError
-from megalfs.git.lfs.worktree.worktree import WorkTreePull
+from megalfs.lfs.worktree.worktree import WorkTreePull
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.sources import Sources
 
@@ -139,8 +139,8 @@ async def _end_of_prompt(client: LfsClient, stop: asyncio.Event) -> None:
 def _reasons_of(store: Store, plan: WorkTreePull, reported: Reasons) -> Reasons:
     """The reasons of a work tree's files: those of a private remote, of our own repository, or of its forge. Blocks."""
     from megalfs.forge.for_lfs import of_repo
+    from megalfs.forge.repos.shared_objects import repo_with
     from megalfs.git.lfs.forges import of_forge
-    from megalfs.git.lfs.shared_objects import repo_with
 
     if reported != PUBLIC:
         return reported
@@ -156,7 +156,7 @@ async def _ask_remote(
     if not plan.files or not remote:
         return (), PUBLIC
     from megalfs.engine.node.local_node import post_node, running_node
-    from megalfs.git.lfs.remote import ask_holders, known_reasons
+    from megalfs.lfs.remote import ask_holders, known_reasons
 
     root = store.root
     oids = dict.fromkeys(file.pointer.oid for file in plan.files)

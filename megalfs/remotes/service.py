@@ -27,9 +27,6 @@ from megalfs.forge.dht.finder import Finder
 from megalfs.forge.dht.gittorrent_peers import GittorrentPeers
 from megalfs.forge.dht.mirrors import Mirrors
 from megalfs.forge.for_lfs import SharedRepos
-from megalfs.forge.helpers.helper_protocol import SERVICES
-from megalfs.forge.helpers.helper_socket import LocalApi
-from megalfs.forge.helpers.lfs_links import LfsLinks
 from megalfs.forge.repos.cluster_repos import ClusterRepos
 from megalfs.forge.repos.core.repoid import RepoId
 from megalfs.forge.repos.gossip import STALE_INTERVALS
@@ -40,8 +37,11 @@ from megalfs.forge.repos.server import GitServing
 from megalfs.forge.repos.smart_http import SmartHttp
 from megalfs.forge.repos.sync import RepoSync
 from megalfs.forge.repos.table import Repos
-from megalfs.git.lfs.copies import CopyLfs
-from megalfs.git.lfs.service import LfsService
+from megalfs.lfs.copies import CopyLfs
+from megalfs.lfs.service import LfsService
+from megalfs.remotes.helper_protocol import SERVICES
+from megalfs.remotes.helper_socket import LocalApi
+from megalfs.remotes.lfs_links import LfsLinks
 
 if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 
 class _GossipLinks:
-    """Implements `git.lfs.remote.Links`."""
+    """Implements `lfs.remote.Links`."""
 
     def __init__(self, p2p: P2p, sync: RepoSync) -> None:
         self.open = p2p.open

@@ -18,12 +18,12 @@ from megalfs.engine.pull.request import PullRequest
 from megalfs.errors import MegalfsError, NotFoundError, SpaceError, StoreError, TemporaryError
 from megalfs.git.lfs.client.origins import Locator, located_by
 from megalfs.git.lfs.objects import ABANDONED_S
-from megalfs.git.lfs.transfers.custom import CustomAgentError
-from megalfs.git.lfs.transfers.directory import RemoteDirectories
-from megalfs.git.lfs.transfers.holders import is_at_peer
-from megalfs.git.lfs.transfers.small import SmallObjects
-from megalfs.git.lfs.transfers.unsynced import Unsynced
-from megalfs.git.lfs.transfers.whole import WHOLE_BYTES_MAX, WholeDownloads
+from megalfs.lfs.transfers.custom import CustomAgentError
+from megalfs.lfs.transfers.directory import RemoteDirectories
+from megalfs.lfs.transfers.holders import is_at_peer
+from megalfs.lfs.transfers.small import SmallObjects
+from megalfs.lfs.transfers.unsynced import Unsynced
+from megalfs.lfs.transfers.whole import WHOLE_BYTES_MAX, WholeDownloads
 from megalfs.syntax.sources import Sources
 from megalfs.syntax.urls import S3_SCHEME
 
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.client.client import LfsClient
     from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.objects import Intake, Objects
-    from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
+    from megalfs.lfs.remote import Remotes
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from megalfs.git.gitcmd import parse_git_version
 from megalfs.git.lfs.lookup import LfsServers
 from megalfs.git.lfs.server_url import plain_url, spelled_in
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, is_complete, is_current, stub_path
-from megalfs.git.lfs.worktree.worktree import WorkTree
+from megalfs.lfs.worktree.worktree import WorkTree
 from megalfs.redact import without_secrets
 from megalfs.syntax.urls import S3_SCHEME
 

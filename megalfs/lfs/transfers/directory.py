@@ -6,8 +6,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from megalfs.errors import MegalfsError
+from megalfs.forge.repos.shared_objects import reasons_in
 from megalfs.git.lfs.objects import object_path, storage_of
-from megalfs.git.lfs.shared_objects import reasons_in
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.store.blobs import Store
     from megalfs.git.lfs.objects import Intake
-    from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.transfer import Transfer
+    from megalfs.lfs.remote import Remotes
 
 
 class RemoteDirectories:

@@ -25,16 +25,16 @@ from megalfs.git.lfs.client.client import LfsClient, UploadTarget
 from megalfs.git.lfs.client.requests import NoServerError
 from megalfs.git.lfs.objects import Objects, object_path, storage_of
 from megalfs.git.lfs.pointers import pointers_of
-from megalfs.git.lfs.transfers.delivery import Delivery
-from megalfs.git.lfs.transfers.holders import is_at_peer
+from megalfs.lfs.transfers.delivery import Delivery
+from megalfs.lfs.transfers.holders import is_at_peer
 from megalfs.syntax.sources import Sources
 from megalfs.syntax.urls import S3_SCHEME
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.git.lfs.lookup import LfsServers
-    from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.transfer import Transfer
+    from megalfs.lfs.remote import Remotes
 
 _SWARM_HINT = "to stop using that server: megalfs lfs init-repo --tracker URL --force"
 

@@ -25,7 +25,7 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.git.lfs.client.client import LfsClient, UploadTarget
-from megalfs.git.lfs.server.incoming import CALLER_HEADER, SIGNATURES_HEADER
+from megalfs.lfs.server.incoming import CALLER_HEADER, SIGNATURES_HEADER
 from megalfs.syntax.node_key import NodeKey
 
 log = logging.getLogger(__name__)

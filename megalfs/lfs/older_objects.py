@@ -94,7 +94,7 @@ def _in_work_trees(
         with suppress(MegalfsError, OSError):
             if not on_disk.exists(directory / ".git"):
                 return storage_for(directory.parent)
-            from megalfs.git.lfs.worktree.worktree import WorkTree
+            from megalfs.lfs.worktree.worktree import WorkTree
 
             tree = WorkTree.find(directory)
             return tree.storage if tree and tree.forge(tree.remotes(settings)) else None

@@ -27,10 +27,10 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.protocol.endpoints import is_loopback
 from megalfs.engine.pull.blob.offers import ask_offers, node_url
 from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.forge.repos.shared_objects import reasons_in
 from megalfs.git.lfs.client.origins import ask_server
-from megalfs.git.lfs.copies import used_by_copies
 from megalfs.git.lfs.objects import object_path, storage_of
-from megalfs.git.lfs.shared_objects import reasons_in
+from megalfs.lfs.copies import used_by_copies
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.sources import Sources
 
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from megalfs.forge.for_lfs import SharedRepos
     from megalfs.git.lfs.client.client import LfsClient
     from megalfs.git.lfs.objects import Objects
-    from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.transfer import Transfer
+    from megalfs.lfs.remote import Remotes
     from megalfs.syntax.node_key import NodeKey
 
 # The sample size per object. It detects a peer that lacks a quarter of the chunks 99 times in 100.

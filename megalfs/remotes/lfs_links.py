@@ -26,9 +26,9 @@ from megalfs.engine.net.threads import for_asker
 from megalfs.engine.protocol.refusals import refusal_of
 from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, SpaceError
 from megalfs.forge.repos.pipes import say_while_busy
-from megalfs.git.lfs.remote import ADDRESSES_MAX, GET, PUT, decode, encode
-from megalfs.git.lfs.server.incoming import receive
 from megalfs.git.lfs.transfer import Transfer
+from megalfs.lfs.remote import ADDRESSES_MAX, GET, PUT, decode, encode
+from megalfs.lfs.server.incoming import receive
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
 
@@ -38,11 +38,11 @@ if TYPE_CHECKING:
     from megalfs.engine.store.reasons import Reasons
     from megalfs.forge.repos.p2p import P2p
     from megalfs.forge.repos.server import GitServing
+    from megalfs.forge.repos.shared_objects import SharedLfs
     from megalfs.forge.repos.sync import RepoSync
     from megalfs.forge.repos.table import Repo, Repos
     from megalfs.git.lfs.objects import Intake
-    from megalfs.git.lfs.shared_objects import SharedLfs
-    from megalfs.git.lfs.transfers.downloads import Downloads
+    from megalfs.lfs.transfers.downloads import Downloads
 
 log = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from megalfs.git.lfs.client.requests import NoServerError
 from megalfs.git.lfs.lookup import CONFIG_NAME, NOBODY, RepositoryFile, parse_home
 from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside, server_of, spelled_url, ssh_url
 from megalfs.git.lfs.setup import LFSCONFIG, git, remote_name
-from megalfs.git.lfs.worktree.worktree import WorkTree
+from megalfs.lfs.worktree.worktree import WorkTree
 from megalfs.syntax.urls import S3_SCHEME
 
 # The URL of a repository that names no server, tracker or peer.

@@ -13,7 +13,6 @@ from megalfs import config
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.net import socks
 from megalfs.errors import MegalfsError, NotFoundError, UsageError
-from megalfs.forge.helpers.remote_helper import EXIT_FAILED, choose_root, say
 from megalfs.forge.mango.account import MangoAccount
 from megalfs.forge.mango.contract import ContractState
 from megalfs.forge.mango.core.snapshots import HEAD, MangoUrl, default_branch, usable_refs
@@ -22,6 +21,7 @@ from megalfs.forge.mango.local_repository import LocalRepository
 from megalfs.forge.mango.storage import MangoStorage
 from megalfs.forge.repos.core.refs import object_format
 from megalfs.git.gitcmd import check_git, git_as_user
+from megalfs.remotes.remote_helper import EXIT_FAILED, choose_root, say
 
 PROBLEMS_SHOWN_MAX = 5
 _OPTIONS = frozenset({"verbosity", "object-format", "dry-run", "atomic", "cas", "force-if-includes"})

@@ -46,7 +46,7 @@ class TrackedScheme(Struct, frozen=True):
         meant = {text: await asyncio.to_thread(_meant, text, restores=restores) for text in self.candidates}
         command = replace(command, targets=[meant.get(text) or text for text in command.targets])
         if restores and any(meant[text] for text in missing):
-            from megalfs.git.lfs.worktree.scheme import WorkTreeScheme
+            from megalfs.lfs.worktree.scheme import WorkTreeScheme
 
             async with WorkTreeScheme().around(node, command) as planned:
                 yield planned

@@ -34,26 +34,26 @@ from megalfs.engine.node.http.local_routes import LocalRoute, json_route
 from megalfs.engine.store.reasons import PUBLIC, encode_reasons
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.forge.for_lfs import SharedRepos
+from megalfs.forge.repos.shared_objects import SharedLfs
 from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.client.logins import REFUSED
 from megalfs.git.lfs.forges import Forges
 from megalfs.git.lfs.git_user import GIT_USER
 from megalfs.git.lfs.objects import Intake, Objects
-from megalfs.git.lfs.older_objects import close_older_objects
-from megalfs.git.lfs.prune import Elsewhere, Prune, PruneBody, PruneRequest
-from megalfs.git.lfs.remote import DirectLinks, Remotes
-from megalfs.git.lfs.server.server import LINES_TYPE, LfsServer, line_of
 from megalfs.git.lfs.setup import clone_settings, settle_clone, watch_locks
-from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.trackers import RepositoryTrackers
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.git.lfs.transfers.custom import CustomTransfers
-from megalfs.git.lfs.transfers.downloads import Downloads
-from megalfs.git.lfs.transfers.uploads import LfsUploads, absent_objects
+from megalfs.lfs.older_objects import close_older_objects
+from megalfs.lfs.prune import Elsewhere, Prune, PruneBody, PruneRequest
+from megalfs.lfs.remote import DirectLinks, Remotes
+from megalfs.lfs.server.server import LINES_TYPE, LfsServer, line_of
+from megalfs.lfs.transfers.custom import CustomTransfers
+from megalfs.lfs.transfers.downloads import Downloads
+from megalfs.lfs.transfers.uploads import LfsUploads, absent_objects
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode, ServiceFactory
-    from megalfs.git.lfs.remote import Links
+    from megalfs.lfs.remote import Links
 
 log = logging.getLogger(__name__)
 

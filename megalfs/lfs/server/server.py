@@ -43,21 +43,21 @@ from megalfs.errors import (
     SpaceError,
     UsageError,
 )
-from megalfs.git.lfs.server.callers import ClientRoute, is_own_user
-from megalfs.git.lfs.server.incoming import read_offer, receive
-from megalfs.git.lfs.server.locks import LockedError, Locks
-from megalfs.git.lfs.server.users import Users, basic_login
 from megalfs.git.lfs.setup import MEDIA_TYPE
 from megalfs.git.lfs.transfer import PEERS_HEADER
+from megalfs.lfs.server.callers import ClientRoute, is_own_user
+from megalfs.lfs.server.incoming import read_offer, receive
+from megalfs.lfs.server.locks import LockedError, Locks
+from megalfs.lfs.server.users import Users, basic_login
 from megalfs.syntax.hostport import HostPort
 
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.forge.for_lfs import RepoId
+    from megalfs.forge.repos.shared_objects import SharedLfs
     from megalfs.git.lfs.objects import Intake, Objects
-    from megalfs.git.lfs.shared_objects import SharedLfs
     from megalfs.git.lfs.trackers import RepositoryTrackers
-    from megalfs.git.lfs.transfers.downloads import Downloads
+    from megalfs.lfs.transfers.downloads import Downloads
 
 log = logging.getLogger(__name__)
 

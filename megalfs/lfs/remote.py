@@ -1,7 +1,7 @@
 """The LFS client for p2p:// remotes: finds the holders of an object, and pushes objects.
 
 One stream to the remote carries the requests for all objects of a clone, one after another. It opens at the first
-request and closes when idle. The server is in forge/helpers/lfs_links.py.
+request and closes when idle. The server is in remotes/lfs_links.py.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from megalfs.engine.formats.ids import Oid
     from megalfs.engine.protocol.signing import SigningKey
     from megalfs.engine.store.blobs import Store
-    from megalfs.git.lfs.shared_objects import SharedLfs
+    from megalfs.forge.repos.shared_objects import SharedLfs
     from megalfs.git.lfs.transfer import Transfer
 
 log = logging.getLogger(__name__)

@@ -21,9 +21,9 @@ from typing import NoReturn
 
 from megalfs import on_disk
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
-from megalfs.forge.helpers.first_clone import FirstClone, is_new_clone
-from megalfs.forge.helpers.helper_protocol import SERVICES, SOCKET_NAME, ask
 from megalfs.git.lfs_settings import PERSONA_COPIES
+from megalfs.remotes.first_clone import FirstClone, is_new_clone
+from megalfs.remotes.helper_protocol import SERVICES, SOCKET_NAME, ask
 
 LINE_BYTES_MAX = 4096
 BLOCK_BYTES = 128 << 10
@@ -109,7 +109,7 @@ def _connect(url: str, service: str, options: Mapping[str, str]) -> None:
         connection = connect_node(home)
         if connection is None:
             from megalfs.config import api_proxies, load
-            from megalfs.forge.helpers.direct import connect_directly, learn_name
+            from megalfs.remotes.direct import connect_directly, learn_name
 
             settings = load(flags={}, environ=os.environ)
             has_dht = bool(settings.dht) and not settings.socks
@@ -118,7 +118,7 @@ def _connect(url: str, service: str, options: Mapping[str, str]) -> None:
                 home, url, service, _git_dir(), has_dht=has_dht, cluster_secret=settings.cluster_secret
             ):
                 return
-            from megalfs.forge.helpers.temporary_node import temporary_node
+            from megalfs.remotes.temporary_node import temporary_node
 
             connection = connect_socket(stack.enter_context(temporary_node(home, settings)))
             if connection is None:
@@ -148,8 +148,8 @@ def choose_root(url: str, *, is_push: bool = False) -> Path:
     is_new = is_new_clone(os.environ.get("GIT_DIR"))
     signs: tuple[Path | str, ...] = (home / "personas", os.path.expanduser(PERSONA_COPIES))  # noqa: PTH111 - never raises
     if any(map(os.path.isdir, signs)) or home.parent.name == "personas":
-        from megalfs.forge.helpers.push_guard import guard_push
         from megalfs.forge.personas import choose_persona
+        from megalfs.remotes.push_guard import guard_push
 
         if (persona := choose_persona(home, [url])) is not None:
             home, os.environ["MEGALFS_ROOT"] = persona.path, str(persona.path)

@@ -28,12 +28,12 @@ from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, Tem
 from megalfs.forge.dht.core.server_urls import ServerUrl
 from megalfs.forge.dht.gittorrent_peers import GittorrentPeers, LimitedPipe
 from megalfs.forge.dht.repo_search import RepoSearch
-from megalfs.forge.helpers.helper_protocol import FIND, MIRROR_USED, PEER_PACK, PEERS, SERVICES, SOCKET_NAME
 from megalfs.forge.repos.core.repoid import RepoUrl
 from megalfs.forge.repos.invitations import SERVICE as INVITE
 from megalfs.forge.repos.invitations import invited_subject
 from megalfs.forge.repos.pipes import LinkPipe, StreamPipe, say_while_busy, splice
 from megalfs.forge.repos.server import GitServing
+from megalfs.remotes.helper_protocol import FIND, MIRROR_USED, PEER_PACK, PEERS, SERVICES, SOCKET_NAME
 from megalfs.syntax.node_key import NodeKey
 
 if TYPE_CHECKING:

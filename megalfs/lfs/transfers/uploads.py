@@ -23,9 +23,9 @@ from megalfs.errors import (
 from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.objects import object_path
 from megalfs.git.lfs.pointers import pointers_of
-from megalfs.git.lfs.transfers.destinations import Destinations, Parcel
-from megalfs.git.lfs.transfers.downloads import PROGRESS_S
-from megalfs.git.lfs.transfers.holders import is_at_peer
+from megalfs.lfs.transfers.destinations import Destinations, Parcel
+from megalfs.lfs.transfers.downloads import PROGRESS_S
+from megalfs.lfs.transfers.holders import is_at_peer
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.objects import Intake, Objects
-    from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.git.lfs.transfers.small import SmallObjects
+    from megalfs.lfs.remote import Remotes
+    from megalfs.lfs.transfers.small import SmallObjects
 
 log = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from megalfs.errors import MegalfsError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import object_path
 from megalfs.git.lfs.pointers import pointers_of
-from megalfs.git.lfs.transfers.directory import RemoteDirectories
+from megalfs.lfs.transfers.directory import RemoteDirectories
 from megalfs.syntax.sources import endpoint_of
 
 if TYPE_CHECKING:
@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.objects import Intake, Objects
-    from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.git.lfs.transfers.whole import WholeDownloads
+    from megalfs.lfs.remote import Remotes
+    from megalfs.lfs.transfers.whole import WholeDownloads
     from megalfs.syntax.hostport import HostPort
 
 log = logging.getLogger(__name__)

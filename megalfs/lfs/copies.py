@@ -21,8 +21,8 @@ from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.tasks import Tasks
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
 from megalfs.forge.for_lfs import RepoQueue
+from megalfs.forge.repos.shared_objects import SharedLfs
 from megalfs.git.lfs.pointers import pointers_of
-from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.transfer import Transfer
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
     from megalfs.forge.for_lfs import Repo, RepoId, SharedRepos
     from megalfs.git.lfs.objects import Objects
-    from megalfs.git.lfs.transfers.downloads import Downloads
+    from megalfs.lfs.transfers.downloads import Downloads
 
 log = logging.getLogger(__name__)
 

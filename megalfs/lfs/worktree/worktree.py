@@ -29,20 +29,13 @@ from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.index import Place
 from megalfs.engine.writing.link_file import link_file
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, StoreError
+from megalfs.forge.repos.shared_objects import reasons_in
 from megalfs.git.agent.login import log_in
 from megalfs.git.gitcmd import git_as_user
 from megalfs.git.lfs.lookup import CONFIG_NAME, LfsServers, RepositoryFile, find_sources, later_trackers
 from megalfs.git.lfs.objects import Objects, object_path, storage_of
 from megalfs.git.lfs.server_url import as_reached, server_of, spelled_in, ssh_url, usual_server
 from megalfs.git.lfs.setup import AGENT, LFSCONFIG, git, installed, remote_name, settle_clone, watch_locks
-from megalfs.git.lfs.shared_objects import reasons_in
-from megalfs.git.lfs.worktree.pointer_files import (
-    PointerFile,
-    mark_changing,
-    mark_unchanged,
-    replaceable,
-    unsettled,
-)
 from megalfs.git.lfs_settings import (
     WANTED_KEYS,
     LfsSettings,
@@ -51,6 +44,13 @@ from megalfs.git.lfs_settings import (
     own_environ,
     parse_listed,
     storage_at,
+)
+from megalfs.lfs.worktree.pointer_files import (
+    PointerFile,
+    mark_changing,
+    mark_unchanged,
+    replaceable,
+    unsettled,
 )
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from msgspec import Struct
 from megalfs.engine.formats.pointer import POINTER_BYTES_MAX, Pointer
 from megalfs.errors import StoreError
 from megalfs.git.gitcmd import git_as_user
-from megalfs.git.lfs.worktree.git_index import refresh
+from megalfs.lfs.worktree.git_index import refresh
 
 log = logging.getLogger(__name__)
 

@@ -17,11 +17,11 @@ from megalfs import on_disk
 from megalfs.config import PERSONA_FILE
 from megalfs.errors import MegalfsError, NotFoundError, StoreError, TemporaryError
 from megalfs.forge.dht.core.server_urls import PREFIX, SHARED, ServerUrl, p2p_url, refs_digest, shared_in
-from megalfs.forge.helpers import remote_helper
-from megalfs.forge.helpers.helper_protocol import MIRROR_USED, PEER_PACK, PEERS, ask, send
-from megalfs.forge.helpers.remote_helper import say
 from megalfs.forge.repos.core.refs import object_format
 from megalfs.git.gitcmd import Setting, git_as_user, git_with_server, run_git
+from megalfs.remotes import remote_helper
+from megalfs.remotes.helper_protocol import MIRROR_USED, PEER_PACK, PEERS, ask, send
+from megalfs.remotes.remote_helper import say
 
 TIPS_MAX = 256
 WANTS_MAX = 5000  # object ids per request to the node

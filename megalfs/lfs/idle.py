@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from megalfs import on_disk
 from megalfs.engine.net.tasks import Tasks
-from megalfs.git.lfs.service import LfsService
+from megalfs.lfs.service import LfsService
 
 if TYPE_CHECKING:
     from aiohttp import web
