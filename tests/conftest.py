@@ -14,12 +14,9 @@ from megalfs import engine
 from megalfs.cli.main import GC_THRESHOLD
 
 pytest_plugins = ["temporary"]
-LONGEST = {
-    "test_transcripts.py",
-    "test_install.py",
-    "test_forge.py",
-    "test_power_cuts.py",
-}  # they start first
+# These files start first. The last three are in tests/real.
+LONGEST = {"test_contract.py", "test_dangers.py", "test_transcripts.py", "test_cli.py"}
+LONGEST |= {"test_install.py", "test_forge.py", "test_power_cuts.py"}
 
 # Property-based tests draw the same examples in every run, and a busy machine does not fail them.
 settings.register_profile(

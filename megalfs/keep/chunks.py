@@ -95,7 +95,7 @@ class ChunkRoute:
 
     def _from_disk(self, oid: Oid, offset: int, size: int) -> bytes | None:
         """From a file here that has passed the check; None if there is none."""
-        with suppress(MegalfsError), self._store.open(oid) as held:
+        with suppress(MegalfsError), self._store.open(oid) as held:  # no good file is here
             return held.read(size, offset)
         return None
 
