@@ -111,7 +111,7 @@ def files(run: GrowthRun, count: int) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(rng.randbytes(2000))
     with run.timed("publish"):
-        run.run("store", "publish", "m", "--name", "m")
+        run.run("store", "publish", "m", "--name", "m", "--reader", "all")
     run.serve_store()
     with run.timed("status"):
         run.run("store", "status")
@@ -120,7 +120,7 @@ def files(run: GrowthRun, count: int) -> None:
     with run.timed("keep"):
         run.keep("gpu", ["m"], until=1)
     (run.directory / "m" / "new").touch()
-    run.run("store", "publish", "m", "--name", "m")
+    run.run("store", "publish", "m", "--name", "m", "--reader", "all")
     with run.timed("keep a new version"):
         run.keep("gpu", ["m"], until=1, paths="m/new")
 
@@ -132,7 +132,7 @@ def models(run: GrowthRun, count: int) -> None:
         for name in names:
             (run.directory / name).mkdir()
             (run.directory / name / "weights").write_bytes(rng.randbytes(20_000))
-            publish_link(store, run.directory / name, name=name)
+            publish_link(store, run.directory / name, name=name, readers=())
     run.serve_store()
     for command in ("ls", "status"):
         with run.timed(command):
@@ -147,7 +147,7 @@ def ranks(run: GrowthRun, count: int) -> None:
     (run.directory / "m").mkdir()
     for number in range(4):
         (run.directory / "m" / f"{number}.bin").write_bytes(Random(number).randbytes(128 << 20))
-    run.run("store", "publish", "m", "--name", "m")
+    run.run("store", "publish", "m", "--name", "m", "--reader", "all")
     run.serve_store()
     for what, roots in {"one root": ["job"] * count, "own roots": [f"rank{n}" for n in range(count)]}.items():
         os.sync()
