@@ -8,7 +8,6 @@ import threading
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import numpy as np
@@ -401,8 +400,7 @@ def test_the_programs_of_the_page(publisher, monkeypatch):
         monkeypatch.setenv(f"MEGALFS_{name}", value)
     monkeypatch.setattr("megalfs.training.publisher.QUIET_S", 0.0)
     publisher.push(step(0))  # the name keeps this step's readers
-    weights = {}
-    model = SimpleNamespace(state_dict=lambda: weights)
+    model = weights = {}  # a dict stands in for the model, which needs torch
     exec(trainer, {"batches": [1, 2], "model": model, "train": lambda _, batch: weights.update(step(batch))})
 
     def load(path, into):
