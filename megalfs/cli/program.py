@@ -184,6 +184,16 @@ class ProcessFamily:
         return found
 
 
+def has_starting_node() -> bool:
+    """Whether this process has inherited a `megalfs node start`, as from `megalfs node start & exec megalfs run`."""
+    for pid in _children():
+        with suppress(OSError):  # it has just ended
+            line = Path(f"/proc/{pid}/cmdline").read_bytes()
+            if b"megalfs\0" in line and b"\0node\0start\0" in line:
+                return True
+    return False
+
+
 def _send(pid: int, number: int) -> bool:
     """Returns False if the process has ended, or belongs to another user."""
     try:

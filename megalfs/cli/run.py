@@ -73,7 +73,7 @@ def _check_flags(context: Context) -> None:
 
 
 def _run(context: Context) -> int:
-    from megalfs.cli.program import ProgramLine
+    from megalfs.cli.program import ProgramLine, has_starting_node
     from megalfs.keep.core.lease import FollowRequest
     from megalfs.keep.core.serving import ServerState
     from megalfs.keep.locks import held
@@ -97,6 +97,7 @@ def _run(context: Context) -> int:
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, passed | of_parent)
     command = ProgramLine(args.program, context.environ, mask)
     with closing(Lease(request, args.root)) as lease:
+        lease.expects_node = has_starting_node()
         first = _await_first(context, lease, passed)
         if isinstance(first, int):
             code = -first

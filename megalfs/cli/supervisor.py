@@ -64,8 +64,14 @@ class Supervisor:
         while True:
             version = self._serving.current
             assert version is not None
-            with held(Path(version.path), self._lease.who):
-                processes = ProcessFamily(self._command, Path(version.path))
+            try:
+                with held(Path(version.path), self._lease.who):
+                    processes = ProcessFamily(self._command, Path(version.path))
+            except MegalfsError as error:  # the program may be a file of the version
+                if not (self._args.restart and self._fail(version, "it could not be started")):
+                    raise
+                self._ui.note(error.line)
+                continue
             has_successor = self._watch(processes, version)
             is_stop_pending = not signal.sigpending().isdisjoint(ENDING & self._signals)
             if self._is_ending or is_stop_pending or not has_successor:

@@ -331,7 +331,9 @@ class FleetService:
         if self._node.orders is not None:
             seen = await asyncio.to_thread(with_orders, seen, self._node.orders.book)
         is_full = self._fleet.full_at is not None and now < self._fleet.full_at + SILENT_S
-        return KnownFleet(host_name(), seen, events, is_full=is_full, ignored=unfollowed[:TROUBLES_MAX])
+        return KnownFleet(
+            host_name(), seen, events, is_full=is_full, ignored=unfollowed[:TROUBLES_MAX], shows_servers=True
+        )
 
     def _ignored(self, seen: list[SeenMachine], members: frozenset[NodeKey]) -> list[FleetFinding]:
         """Looks for newer versions of the kept names under other members' keys. Blocks."""

@@ -34,7 +34,11 @@ class FleetQuery(Struct):
 
 
 class KnownFleet(Struct):
-    """All machines that a tracker knows, and the versions that they ignore."""
+    """All machines that a tracker knows, and the versions that they ignore.
+
+    Attributes:
+        shows_servers: False for a tracker of 0.4.0, which drops the reports on servers.
+    """
 
     by: str
     seen: list[SeenMachine]
@@ -42,6 +46,7 @@ class KnownFleet(Struct):
     has_more: bool = False
     is_full: bool = False
     ignored: list[FleetFinding] = []
+    shows_servers: bool = False
 
 
 FLEET = RemoteCall("fleet", FleetQuery, KnownFleet, Callers.MEMBERS_OR_LOCAL)
@@ -101,7 +106,7 @@ async def fleet_document(
     if known is None and answers:  # a list of only this machine would look like a complete cluster
         assert isinstance(answers[-1], MegalfsError)
         raise answers[-1]
-    known = known or (await own() if own else KnownFleet("", []))
+    known = known or (await own() if own else KnownFleet("", [], shows_servers=True))
     return await asyncio.to_thread(_as_document, known)
 
 
@@ -120,7 +125,7 @@ def _as_document(known: KnownFleet) -> dict[str, Any]:
         "at": now, "by": known.by, "say": sentence(known.seen, len(needing)),
         "models": [_model(name, kept) for name, kept in by_name.items()],
         "nodes": [_machine(each, now) for each in known.seen], "findings": to_builtins(found),
-        "ignored": sorted({each.name for each in known.ignored}),
+        "ignored": sorted({each.name for each in known.ignored}), "shows_servers": known.shows_servers,
         "events": [{"at": now - ago, "node": node, "text": text} for ago, node, text in known.events],
     }  # fmt: skip
 

@@ -3,6 +3,7 @@
 A machine asks the trackers in their order, and proposes each answer to the next. So a later tracker knows the job too.
 The machine remembers what it has taken, and stays on that while the job runs here or no tracker answers. A machine that
 has taken nothing asks the other members while the trackers are silent. It chooses alone only without a tracker.
+A tracker outside the cluster records no jobs, so it counts as silent.
 """
 
 import asyncio
@@ -119,6 +120,7 @@ class JobPins:
         self._tasks = tasks
         self._asking: set[tuple[str, str]] = set()
         self._silent_since: dict[tuple[str, str], float] = {}  # by subscriber and name
+        self._refusing: set[str] = set()  # the trackers that take this machine for no member
         self._answers = JobAnswers(naming.store.root)
         self._taken = JobAnswers(naming.store.root, "own-jobs.json")
         naming.calls.serve(JOB_RECORDED, self._recorded)
@@ -137,6 +139,9 @@ class JobPins:
         """Why a job has no version although its name has one, and whether it has waited long enough for that."""
         if pin.oid is not None or (since := self._silent_since.get((pin.who, pin.name))) is None:
             return None
+        if self._refusing.issuperset(self._naming.settings.trackers):
+            text = f"no tracker is in this machine's cluster, so none records the job {pin.job}"
+            return NotAuthorisedError(text, hint="megalfs cluster join; or name a version, and no job"), True
         error = TemporaryError(f"no tracker and no member tells which version the job {pin.job} has")
         return error, self._now() >= since + PATIENCE_S
 
@@ -179,7 +184,8 @@ class JobPins:
         with suppress(MegalfsError):  # the trackers still know it
             if taken := await asyncio.to_thread(self._taken.find, job, name):
                 own = self._accepted(taken, name, newest)
-        agreed, has_tracker = await self._agree(job, name, own or newest, newest)
+        has_tracker = bool(self._naming.settings.trackers)
+        agreed = await self._agree(job, name, own or newest, newest)
         if has_tracker and agreed is None and own is None:
             agreed = await self._ask_members(job, name, newest)
             if agreed is None:
@@ -204,19 +210,19 @@ class JobPins:
 
     async def _agree(
         self, job: str, name: str, proposed: SignedName, newest: SignedName
-    ) -> tuple[SignedName | None, bool]:
-        """The trackers' answer, if this machine accepts one; and whether any tracker is there for its jobs."""
-        agreed, has_tracker = None, False
+    ) -> SignedName | None:
+        """The trackers' answer, if this machine accepts one."""
+        agreed, refusing = None, set[str]()
         for tracker in self._naming.settings.trackers:
             try:
                 answer = await self._ask(tracker, JobVersion(job, name, (agreed or proposed).encode()))
                 agreed = agreed or self._accepted(answer, name, newest)
-            except NotAuthorisedError:  # a tracker outside the cluster records no jobs
-                continue
+            except NotAuthorisedError:
+                refusing.add(tracker)
             except (MegalfsError, TimeoutError) as error:
                 log.debug("%s does not tell the version of the job %s: %s", tracker, job, error)
-            has_tracker = True
-        return agreed, has_tracker
+        self._refusing = refusing
+        return agreed
 
     async def _ask_members(self, job: str, name: str, newest: SignedName) -> SignedName | None:
         """The oldest answer that the peers, the members on the LAN and the connected ones have recorded."""

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from megalfs.engine.disk.owner import Owner
 from megalfs.engine.protocol.health import ServerReport
 from megalfs.keep.core.keep import (
     ID_DIGITS,
@@ -49,6 +50,7 @@ class Leases:
             oid=oid or (lease.oid if asked.job else ""),
             follows=asked.follows,
             serving=asked.serving,
+            process=asked.process,
         )
         if before is not None and not (asked.is_locked or asked.failure):
             is_fresh = now < (before.until or 0.0) - LEASE_S + RENEWED_S
@@ -97,19 +99,30 @@ class Leases:
             if (failure := memory.failure) is not None:
                 failed = ServerReport(failure.oid[:ID_DIGITS], "failed", why=failure.why)
                 found.setdefault((memory.directory, failure.name), []).append(failed)
+            if (stopped := self._stopped_canary(memory)) is not None:
+                found.setdefault(stopped.location, []).append(
+                    ServerReport(stopped.oid[:ID_DIGITS], "stopped")
+                )
         return found
 
+    def _stopped_canary(self, memory: ServerMemory) -> Version | None:
+        """The version of a channel whose server has ended without a failure, but before it counted."""
+        notes, last = self._ledger.notes, memory.last.current
+        if last is None or last.has_counted or memory.has_failed(last.oid):
+            return None
+        version = next((each for each in notes.versions if each.path == last.path), None)
+        if version is None or version.name == without_channel(version.name) or version.name in notes.fixed:
+            return None
+        has_server = any(each.serving and each.location == version.location for each in notes.subscriptions)
+        return None if has_server else version
+
     async def locked(self, now: float) -> set[str]:
-        """The runs whose leases have expired, but whose programs still hold their locks."""
+        """The runs whose leases have expired, but whose programs still run."""
         subscriptions = self._ledger.notes.subscriptions
-        folders = {
-            each.who: _folder(each) for each in subscriptions if is_of_run(each.who) and each.has_expired(now)
-        }
-        if not folders:
+        expired = [each for each in subscriptions if is_of_run(each.who) and each.has_expired(now)]
+        if not expired:
             return set()
-        return await asyncio.to_thread(
-            lambda: {who for who, folder in folders.items() if has_locked(folder, who)}
-        )
+        return await asyncio.to_thread(lambda: {each.who for each in expired if _is_running(each)})
 
     def note_killed(self, now: float, locked: Collection[str]) -> None:
         """Records a failure for a server that has vanished with its `run` before it counted, as for lack of memory."""
@@ -175,6 +188,13 @@ class Leases:
         notes, main = self._ledger.notes, (memory.directory, memory.name)
         notes.servers = [*(each for each in notes.servers if (each.directory, each.name) != main), memory]
         self._ledger.write_later()
+
+
+def _is_running(lease: Subscription) -> bool:
+    """Only the lock tells of descendants, and of a program in another pid namespace."""
+    if lease.process is not None and Owner(*lease.process).is_alive(Owner.here(lease.process[0])):
+        return True
+    return has_locked(_folder(lease), lease.who)
 
 
 def _folder(lease: Subscription) -> Path:

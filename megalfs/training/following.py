@@ -13,10 +13,11 @@ from functools import partial
 from pathlib import PosixPath
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from megalfs.api.arguments import Texts, listed, listed_keys, root_of, seconds_of, settings_with
 from megalfs.engine.disk.files import nonce
+from megalfs.engine.disk.owner import Owner
 from megalfs.engine.node.local_node import check_service, post_machine, post_node, running_node
 from megalfs.engine.protocol.health import Kept
 from megalfs.engine.store.root import Root
@@ -96,7 +97,12 @@ def _versions(lease: Lease, wait_s: float) -> Generator[VersionPath]:
 
 
 class Lease:
-    """The subscription of one loop, or of one `megalfs run`. A thread renews it. `state` is the name's last one."""
+    """The subscription of one loop, or of one `megalfs run`. A thread renews it.
+
+    Attributes:
+        state: the name's last one.
+        expects_node: another process is starting the root's node.
+    """
 
     def __init__(
         self,
@@ -107,6 +113,7 @@ class Lease:
     ) -> None:
         self.state = Kept(name=request.name, path="")
         self.who = request.who
+        self.expects_node = False
         self._request = request
         self._serving = request.serving
         self._failures: deque[ServerFailure] = deque()  # that the node has not got yet
@@ -129,12 +136,12 @@ class Lease:
             try:
                 answer = self._ask(moves=True, wait_s=min(left_s, HELD_S))
             except NotFoundError as error:
-                if self._is_node_restarting():
-                    self._warn(error.line)
-                else:
+                if not self._is_node_coming():
                     with suppress(BusyError):  # another rank was faster
                         self._own.start()
                         continue
+                elif not is_quiet:
+                    self._warn(error.line)
             except TemporaryError as error:
                 if self._has_answer:
                     self._warn(error.line)
@@ -161,10 +168,10 @@ class Lease:
             self._closed.wait(RETRY_S)
         return None
 
-    def _is_node_restarting(self) -> bool:
-        """A server that runs is in no hurry. A node of its own would take the root from the one that returns."""
+    def _is_node_coming(self) -> bool:
+        """A node of its own would take the root from one that starts or returns. A running server is in no hurry."""
         is_serving = self._serving is not None and self._serving.current is not None
-        return is_serving and time.monotonic() < self._answered_at + RESTART_S
+        return (is_serving or self.expects_node) and time.monotonic() < self._answered_at + RESTART_S
 
     def stay(self) -> None:
         """Keeps the pinned version, and lets the node fetch no newer one for this lease."""
@@ -182,9 +189,10 @@ class Lease:
         """Leaves the pin to the program that this process becomes, and stops a node that runs in this process.
 
         Args:
-            is_locked: the program has the lock of `keep/locks.py`. Otherwise the lease ends after `LEASE_S`.
+            is_locked: the program has the lock of `keep/locks.py`. Otherwise the lease lasts at least `LEASE_S`.
         """
-        self._end(replace(self._request, follows=False, is_locked=is_locked))
+        process = astuple(Owner.here(""))
+        self._end(replace(self._request, follows=False, is_locked=is_locked, process=process))
 
     def _check(self, answer: FollowAnswer, *, is_quiet: bool) -> None:
         if not self._has_answer:
@@ -249,6 +257,8 @@ class Lease:
         try:
             if self._has_answer:
                 self._renewal.join()
+                if self._serving is not None:  # a program may end before the node has heard of its start
+                    self._tell()
                 for _ in range(len(self._failures)):
                     self._tell()
                 with self._turn:

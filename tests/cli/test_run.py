@@ -15,10 +15,10 @@ from megalfs.keep.versions import KeepRecords
 SERVER = 'cat {}/w; echo " $$ $MEGALFS_MODEL"; trap "exit 5" USR1; while :; do sleep 0.1; done'
 
 
-def publish(megalfs, text):
+def publish(megalfs, text, name="m"):
     (top := megalfs.directory / text).mkdir()
     (top / "w").write_text(text)
-    megalfs.ok("publish", top, "--name", "m")
+    megalfs.ok("publish", top, "--name", name)
 
 
 def started(running, count=1):
@@ -58,11 +58,14 @@ def test_it_restarts_for_a_new_version_and_passes_signals_on(megalfs):
     assert running.stop(signal.SIGUSR1).code == 5
 
 
-def test_it_becomes_its_program_whose_lock_keeps_the_lease(megalfs):
+@pytest.mark.parametrize(
+    "before", ["", 'for fd in {3..99}; do eval "exec $fd<&-"; done; '], ids=["locks", "closed locks"]
+)
+def test_it_becomes_its_program_which_keeps_the_lease(megalfs, before):
     publish(megalfs, "one")
     megalfs.environ["MEGALFS_KEEP_GRACE"] = "0s"
     megalfs.serve("node", "start")
-    running = megalfs.start("run", "m", "--", "sh", "-c", SERVER)
+    running = megalfs.start("run", "m", "--", "bash", "-c", before + SERVER)
     _, pid, path = started(running)
     assert pid == warm.pid_of(running.process)
     publish(megalfs, "two")
@@ -100,6 +103,31 @@ def test_a_server_falls_back_and_its_node_remembers_that(megalfs):
     wait_until(lambda: megalfs.run("fleet").code == 0, "the name has moved")
     os.kill(pid, signal.SIGTERM)
     assert (running.wait().code, running.out.count("\n")) == (-signal.SIGTERM, 2), "a stop is no failure"
+
+
+def test_a_version_whose_program_cannot_start_has_failed(megalfs):
+    (top := megalfs.directory / "one").mkdir()
+    (top / "w").write_text("one")
+    (top / "serve").write_text(f"#!/bin/sh\n{SERVER.replace('{}', '$MEGALFS_MODEL')}\n")
+    (top / "serve").chmod(0o755)
+    megalfs.ok("publish", top, "--name", "m")
+    megalfs.serve("node", "start")
+    running = megalfs.start("run", "m", "--restart", "--", "{}/serve")
+    started(running)
+    publish(megalfs, "two")
+    assert started(running, 2)[0] == "one"
+    wait_until(lambda: "it could not be started" in megalfs.run("fleet").out, "the fleet shows the failure")
+
+
+def test_a_canary_that_ends_without_a_failure_is_not_released(megalfs):
+    publish(megalfs, "one", "m@canary")
+    megalfs.environ["MEGALFS_KEEP"] = "m@canary"
+    megalfs.serve("node", "start")
+    megalfs.ok("run", "m", "--restart", "--", "true")
+    wait_until(lambda: " stopped]" in megalfs.ok("fleet").out, "the fleet shows the stop")
+    assert "ended before the version counted" in megalfs.run("rollout", "m@canary", "--wait", "1s").err
+    megalfs.ok("drop", "--as", "run", "m@canary")
+    wait_until(lambda: " stopped]" not in megalfs.ok("fleet").out, "the stop is forgotten")
 
 
 def test_a_server_that_is_never_ready_ends_with_all_its_descendants(megalfs):

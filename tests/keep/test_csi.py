@@ -156,3 +156,4 @@ def test_a_volume_gets_the_version_that_its_revision_names(kubelet, megalfs):
         [path] = (kubelet.directory / "models" / ".versions" / f"llama@{revision}").glob("*/weights")
         assert (path.read_bytes(), str(path.parent) in text) == (b"one", True)
     assert "no version of 'llama' begins with 0000000" in kubelet.publish("c", "llama@0000000")[1]
+    assert "llama@v2 is not published" in kubelet.publish("d", "llama@v2")[1]

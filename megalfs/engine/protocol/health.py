@@ -38,13 +38,14 @@ class ServerReport(Struct, frozen=True):
 
     Attributes:
         version: the first digits of its oid; "" until the first one is here.
-        state: a server without `--ready` is only ever `running`.
+        state: a server without `--ready` is only ever `running`. One of a channel is `stopped` if it has
+            ended without a failure before it counted.
         counts: it is ready, or has run for long enough.
         why: it has failed.
     """
 
     version: Annotated[str, Meta(max_length=64)]
-    state: Literal["starting", "running", "ready", "failed"]
+    state: Literal["starting", "running", "ready", "failed", "stopped"]
     counts: bool = False
     why: Annotated[str, Meta(max_length=SERVER_CHARS_MAX)] = ""
 

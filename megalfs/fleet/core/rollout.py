@@ -31,11 +31,14 @@ class Rollout(Struct):
     def observe(self, fleet: Mapping[str, Any], *, now: float) -> None:
         """Takes a document of `/v1/fleet`."""
         self.done, self.waiting, self.failed = [], [], []
+        if not fleet.get("shows_servers", True):
+            self.failed.append(f"{fleet['by']}: this tracker must be upgraded, since it hides failed servers")
         before, self._failing_since = self._failing_since, {}
         for node in fleet["nodes"]:
             for kept in node["kept"]:
-                # A machine whose `run` has ended after a failure may follow nothing any more.
-                if kept["name"] != self.channel or not (kept.get("follows", True) or self._failure(kept)):
+                # A machine whose `run` has ended may follow nothing any more.
+                is_involved = kept.get("follows", True) or self._failure(kept) or self._has_stopped(kept)
+                if kept["name"] != self.channel or not is_involved:
                     continue
                 name = node["name"]
                 reason, patience_s = self._obstacle(kept, node["seen"])
@@ -61,7 +64,7 @@ class Rollout(Struct):
                 TemporaryError.exit_code,
             }
             return kept["why"], 0.0 if is_final else PATIENCE_S
-        if not is_current or kept["state"] != "ready":
+        if not (is_current and kept["state"] == "ready") and not self._has_stopped(kept):
             return kept["why"] or "the version has not arrived yet", None
         if kept["hook"] == "failed":
             return kept["why"], 0.0
@@ -78,10 +81,17 @@ class Rollout(Struct):
         )
         return next((each["why"] for each in failed), "")
 
+    def _has_stopped(self, kept: Mapping[str, Any]) -> bool:
+        """Whether a server has ended without a failure, but has not shown that the version works."""
+        servers = kept.get("servers", ())
+        return any((each["state"], each["version"]) == ("stopped", self.version) for each in servers)
+
     def _unfinished(self, servers: Iterable[Mapping[str, Any]]) -> str:
         """What a machine's servers still have to do."""
         for server in servers:
-            if server["state"] == "failed":
+            if (server["state"], server["version"]) == ("stopped", self.version):
+                return "its server has ended before the version counted"
+            if server["state"] in {"failed", "stopped"}:
                 continue
             if server["version"] != self.version:
                 return "its server has not started the version yet"

@@ -25,6 +25,7 @@ from megalfs.errors import UsageError
 from megalfs.hub.core.pages import target_of_page
 from megalfs.hub.core.quants import without_tag
 from megalfs.hub.core.values import HfRepo
+from megalfs.keep.core.lease import ProcessId
 from megalfs.keep.core.serving import ServerState
 
 VERSIONS = KEPT_VERSIONS
@@ -95,6 +96,7 @@ class Subscription(Struct, frozen=True, kw_only=True):
         is_former: it holds a version of a cluster that this machine has left. No other machine hears its name.
         stands_for: the main name, if the job has got its version in place of the channel's.
         serving: the state of the server that has this lease.
+        process: the program that a `run` has become. The lease does not expire while it runs.
         listed_in: where a subscription comes from that no command has made.
     """
 
@@ -109,6 +111,7 @@ class Subscription(Struct, frozen=True, kw_only=True):
     is_former: bool = False
     stands_for: str = ""
     serving: ServerState | None = None
+    process: ProcessId | None = None
     listed_in: Literal["", "settings", "orders"] = ""
 
     @property

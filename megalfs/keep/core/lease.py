@@ -12,6 +12,7 @@ BEHIND_PATH = "/v1/local/behind"
 LEASE_S = 120.0
 LAST_RUN = "run"  # the subscriber that keeps a version for the next `run`
 LAST_RUN_S = 7 * 86400
+type ProcessId = tuple[str, str, int, int, int]  # the fields of an `Owner`
 
 
 def is_of_run(who: str) -> bool:
@@ -39,6 +40,7 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
         follows: the node fetches newer versions meanwhile.
         stays: the version outlasts the lease, so that the next start needs no source.
         is_locked: this is the last request. The lease lasts as long as the program's lock.
+        process: it also lasts while this process runs, since a program may close its lock.
         serving, failure: only from a server. It reports each failure once.
     """
 
@@ -53,6 +55,7 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
     follows: bool = True
     stays: bool = False
     is_locked: bool = False
+    process: ProcessId | None = None
     serving: ServerState | None = None
     failure: ServerFailure | None = None
 

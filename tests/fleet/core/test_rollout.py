@@ -58,6 +58,12 @@ def test_the_fleet_expects_the_main_version_after_a_channel_is_withdrawn() -> No
     assert [each.state.kept[0].state for each in shown] == ["ready", "fetching"]
 
 
+def test_a_tracker_that_hides_servers_stops_it() -> None:
+    rollout = Rollout("m@a", "new")
+    rollout.observe({"by": "head", "nodes": [], "shows_servers": False}, now=0.0)
+    assert rollout.failed == ["head: this tracker must be upgraded, since it hides failed servers"]
+
+
 def server(version: str, state: str, *, counts: bool = False) -> dict[str, Any]:
     return {"version": version, "state": state, "counts": counts, "why": "it exited with 1"}
 
@@ -78,6 +84,8 @@ def server(version: str, state: str, *, counts: bool = False) -> dict[str, Any]:
         ({"servers": [server("new", "ready", counts=True)] * 2}, "done", "done"),
         ({"servers": [server("new", "running", counts=True), server("old", "failed")]}, "done", "done"),
         ({"servers": [server("new", "ready", counts=True), server("new", "starting")]}, "waiting", "waiting"),
+        ({"servers": [server("new", "stopped")], "follows": False}, "waiting", "waiting"),
+        ({"servers": [server("old", "stopped")]}, "done", "done"),
         ({"servers": [server("new", "running")]}, "waiting", "waiting"),
         ({"servers": [server("old", "ready", counts=True)]}, "waiting", "waiting"),
         ({"servers": [server("new", "failed"), server("old", "ready", counts=True)]}, "failed", "failed"),

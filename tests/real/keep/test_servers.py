@@ -135,3 +135,29 @@ def test_ranks_without_a_node_start_at_the_same_time(megalfs):
     ranks = [megalfs.start("run", "m", "--job", "1", "--", "cat", "{}") for _ in range(4)]
     done = [each.wait() for each in ranks]
     assert [each.out for each in done] == ["one"] * 4, json.dumps([each.err for each in done])
+
+
+def test_it_leaves_the_root_to_a_node_that_its_script_starts(lan):
+    gpu = lan["gpu"]
+    gpu.ok("echo one > w; megalfs publish w --name m")
+    node = 'sh -c "sleep 3; exec \\$0 \\$*" megalfs node start'  # slower than a node of `run` would be
+    (gpu.home / "script").write_text(
+        f"{node} >log 2>&1 &\nexec {sys.executable} -m megalfs run m -- cat {{}}\n"
+    )
+    try:
+        assert gpu.ok("sh script").out == "one\n"
+    finally:
+        assert gpu.run("megalfs node stop").code == 0
+    assert "serving on" in (gpu.home / "log").read_text()
+
+
+def test_a_job_fails_with_a_tracker_outside_its_cluster(lan):
+    head, gpu = lan["head"], lan["gpu"]
+    tracker = head.start("megalfs tracker --listen 0.0.0.0:7427")
+    try:
+        wait_until(lambda: head.run("curl -sf localhost:7427/readyz").code == 0, "the tracker runs")
+        gpu.ok("echo one > w; megalfs publish w --name m")
+        done = gpu.run(f"MEGALFS_TRACKERS={head.address}:7427 megalfs run --job 1 m -- cat {{}}")
+        assert (done.out, "none records the job 1" in done.err) == ("", True), done.err
+    finally:
+        tracker.stop()

@@ -170,7 +170,7 @@ def _keeping(node: PeerNode) -> Iterator[Metric]:
     yield Metric(
         "servers",
         "gauge",
-        "Programs of run --restart, by version and state: starting, running, ready or failed.",
+        "Programs of run --restart, by version and state: starting, running, ready, failed or stopped.",
         tuple(
             ({"name": name, "version": version, "state": state}, count)
             for (name, version, state), count in servers.items()
