@@ -15,12 +15,11 @@ from megalfs.keep.core.keep import (
     Location,
     Subscription,
     Version,
-    by_location,
     has_publisher,
     without_channel,
 )
 from megalfs.keep.core.lease import LAST_RUN, LAST_RUN_S, LEASE_S, FollowRequest, is_of_run
-from megalfs.keep.core.serving import ServerFailure, ServerMemory, ServerState
+from megalfs.keep.core.serving import KILLED, ServerFailure, ServerMemory, ServerState
 from megalfs.keep.following import Following
 from megalfs.keep.ledger import Ledger
 from megalfs.keep.locks import has_locked
@@ -128,17 +127,19 @@ class Leases:
         """Records a failure for a server that has vanished with its `run` before it counted, as for lack of memory."""
         servers = [each for each in self._ledger.notes.subscriptions if each.serving is not None]
         self._heard &= {each.who for each in servers}
-        for location, leases in by_location(servers).items():
-            if not all(each.has_expired(now) and each.who not in locked for each in leases):
+        for lease in servers:
+            if not lease.has_expired(now) or lease.who in locked:
                 continue
-            serving = leases[-1].serving
+            serving = lease.serving
             assert serving is not None
-            if serving.counts or serving.current is None or leases[-1].who not in self._heard:
+            if serving.counts or serving.current is None or lease.who not in self._heard:
                 continue  # it may have been stopped while no node ran
+            # A later start proves nothing until it counts: a service manager starts `run` again after each kill.
             for memory in self._ledger.notes.servers:
-                if memory.last.current == serving.current and memory.failure is None:
-                    failure = ServerFailure(serving.current.oid, "it was killed together with megalfs run")
-                    self._store(memory.with_failure(self._dated(failure, location)))
+                is_unproven = memory.last.current == serving.current and not memory.last.counts
+                if is_unproven and memory.failure is None:
+                    failure = ServerFailure(serving.current.oid, KILLED)
+                    self._store(memory.with_failure(self._dated(failure, lease.location)))
 
     def forget(self, names: Collection[str]) -> None:
         """Forgets the earlier versions and the failures of some names' servers, or of all."""

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from megalfs.engine.protocol.health import SERVER_CHARS_MAX
 
 COUNTS_S = 300.0
+KILLED = "it was killed together with megalfs run"
 
 
 class StartedVersion(Struct, frozen=True):
@@ -107,8 +108,9 @@ class ServerMemory(Struct, frozen=True):
         )
 
     def with_report(self, serving: ServerState) -> ServerMemory:
-        """Records a server's state. A retry that counts ends the failure."""
+        """Records a server's state. A retry that counts ends the failure. After a kill, any start is a retry."""
         if serving.current is None:
             return self
-        is_mended = serving.counts and serving.is_retry and self.has_failed(serving.current.oid)
+        is_retry = serving.is_retry or (self.failure is not None and self.failure.why == KILLED)
+        is_mended = serving.counts and is_retry and self.has_failed(serving.current.oid)
         return replace(self, last=serving, failure=None if is_mended else self.failure)

@@ -1,6 +1,6 @@
 """The version that a server falls back to, and what its machine remembers."""
 
-from megalfs.keep.core.serving import ServerFailure, ServerMemory, ServerState, StartedVersion
+from megalfs.keep.core.serving import KILLED, ServerFailure, ServerMemory, ServerState, StartedVersion
 
 A, B, C = (StartedVersion(digit * 64, digit) for digit in "abc")
 
@@ -34,6 +34,13 @@ def test_a_failure_outlasts_that_of_its_fallback() -> None:
     memory = ServerMemory("/m", "m", last=started(A, B)).with_failure(ServerFailure(B.oid, "why", "m", 2))
     memory = memory.with_report(started(A)).with_failure(ServerFailure(A.oid, "why", "m", 1))
     assert (memory.has_failed(B.oid), paths(memory.usable)) == (True, "a")
+
+
+def test_a_start_that_counts_ends_the_failure_of_a_kill() -> None:
+    """The next `run` has started before the node has noticed the kill."""
+    memory = ServerMemory("/m", "m", last=started(B)).with_failure(ServerFailure(B.oid, KILLED, "m", 2))
+    assert memory.with_report(started(B)).has_failed(B.oid)
+    assert memory.with_report(started(B, None)).failure is None
 
 
 def test_only_a_retry_that_counts_ends_a_failure() -> None:
