@@ -46,7 +46,8 @@ class MilestoneUploads:
             run = errands.start(holders.look()).result()
             for commit in sorted(run.commits.values(), key=lambda each: each.order):
                 pin = run.pins.get(commit.save)
-                if not (commit.is_milestone and run.is_pinned(commit.save)) or (pin and pin.bucket):
+                waits = commit.is_milestone and not commit.is_upload and run.is_pinned(commit.save)
+                if not waits or (pin and pin.bucket):
                     continue
                 try:
                     if (best := run.commits.get(commit.best or "")) and best != commit:

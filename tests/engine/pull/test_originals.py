@@ -564,3 +564,13 @@ def test_a_random_walk_loses_no_original(site, seed):
     for _ in range(120):
         walk.step()
     assert len(walk.outcomes) >= 2
+
+
+def test_a_pull_that_writes_nothing_leaves_the_note_of_the_file_that_is_there(ann, bob):
+    """Without the note, no later repair may replace that file."""
+    bob.pull(ann.publish("data", {"a": "1"}))
+    path, oid, pulled = bob.home / "data/a", Oid(hashlib.sha256(b"1").digest()), PulledFiles(bob.store)
+    before = list(pulled.writings(path, oid))
+    pulled.expect([(path, oid)])
+    pulled.end()
+    assert list(pulled.writings(path, oid)) == before != []

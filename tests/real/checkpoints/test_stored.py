@@ -37,13 +37,13 @@ def operator(lan):
 
 
 def test_commits_outlast_their_machine_and_a_returning_holder_brings_none_back(lan):
-    start_cluster(lan, "head", "ann", "bob", **HUB)
+    start_cluster(lan, "head", "ann", "bob", **HUB, MEGALFS_COPIES="3")
     head, bob, laptop = lan["head"], lan["bob"], operator(lan)
     commits = {upload(lan["ann"], number): number for number in range(4)}
     first, *middle, newest = commits
     destroy(lan["ann"])
     laptop.ok(f"megalfs label acme/m@{first[:12]} v1")
-    wait_until(lambda: len(uploaded(head)) == len(uploaded(bob)) == 4, "the repair", timeout_s=120)
+    assert len(uploaded(head)) == len(uploaded(bob)) == 4
     load(bob, commits | {"v1": 0})
     assert not stored(laptop)
 
