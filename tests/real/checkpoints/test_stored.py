@@ -112,6 +112,7 @@ def test_uploads_and_checkpoints_of_the_last_release_survive_each_step_of_the_up
         assert each.run(f"{old} cluster join -", stdin=ticket.encode()).code == 0
         each.start(f"{old} node start", until="serving")
     ann.ok(job("c = run(); save(c, 1); save(c, 2)"))
+    wait_until(lambda: ann.run(f"{old} pull nosuch").code == 3, "0.4.0 takes an upload")
     commits = {upload(ann, number): number for number in range(2)}
     saved = {each["oid"] for each in ann.ok(f"{old} versions run7 --json").records}
 
@@ -127,6 +128,7 @@ def test_uploads_and_checkpoints_of_the_last_release_survive_each_step_of_the_up
     ann.ok(job("c = run(); assert restore(c) == 2; save(c, 3)"))
     head.ok(job("c = run(); assert restore(c) == 3; save(c, 4)"))
     upgrade(head)
+    wait_until(lambda: not head.run(hub_client("check('main', 4)")).code, "the restarted node knows the name")
     destroy(ann)
     load(head, commits)
     assert list(versions(head)) == list(commits)[::-1]
