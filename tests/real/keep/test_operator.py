@@ -181,6 +181,7 @@ def test_the_cluster_goes_on_after_its_head_is_lost(lan):
     (laptop.home / "w").mkdir()
     (laptop.home / "w" / "w").write_text("three")
     laptop.start("megalfs seed w --name llama", until="megalfs pull")
+    wait_until(lambda: "\ngpu2 " in laptop.run("megalfs fleet").out, "gpu2 has reported to the new tracker")
     assert "2 of 2 machines have everything" in laptop.ok("megalfs fleet --wait 1m llama").out
     site.until("three", "gpu1", "gpu2")
 
