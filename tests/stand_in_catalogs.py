@@ -391,9 +391,13 @@ def open_source(scheme: str, directory: Path) -> Iterator[Source]:
 
 
 def files_in(directory: Path) -> dict[str, bytes]:
-    """All files, also hidden ones, except the notes that a pull from the Hub leaves."""
+    """All files, also hidden ones, except the notes of a pull from the Hub, and a kept version's manifests."""
     found = {}
     for path in directory.rglob("*"):
         with suppress(IsADirectoryError):
             found[path.relative_to(directory).as_posix()] = path.read_bytes()
-    return {path: content for path, content in found.items() if not path.startswith(".cache/")}
+    return {
+        path: content
+        for path, content in found.items()
+        if not (path.startswith(".cache/") or path.endswith(".megalfs-manifest"))
+    }

@@ -17,14 +17,14 @@ from megalfs.engine.store.snapshots import mark_sent
 STRANGER = str(SigningKey(bytes(32)).public)
 
 
-def step(node, text, *more, size=100, age_s=YOUNG_S):
+def step(node, text, *more, size=100, age_s=YOUNG_S, readers=("--reader", "all")):
     """Overwrites the checkpoint in place and publishes it, as if some time ago. Returns the oid of its weights."""
     (run := node.directory / "run").mkdir(exist_ok=True)
     (run / "weights").write_bytes(content := Random(text).randbytes(size))
     (run / "label").write_text(text)
-    node.link = node.ok(
-        "publish", "run", "--name", "policy", "--reader", "all", "--live", "--json", *more
-    ).records[0]["link"]
+    node.link = node.ok("publish", "run", "--name", "policy", *readers, "--live", "--json", *more).records[0][
+        "link"
+    ]
     note = max(node.root.glob("live/*/*.json"), key=lambda each: int(each.stem))
     os.utime(note, (made := note.stat().st_mtime - age_s, made))
     return sha256(content).hexdigest()
@@ -77,7 +77,7 @@ def test_snapshots_have_the_readers_of_their_path(megalfs):
     server = megalfs.serve("node", "start", "--addr", "127.0.0.1:0")
     public = step(megalfs, "1")
     assert served(server, public) == [True]
-    oids = [public, step(megalfs, "2", "--reader", STRANGER), step(megalfs, "3")]
+    oids = [public, step(megalfs, "2", readers=("--reader", STRANGER)), step(megalfs, "3", readers=())]
     assert served(server, *oids) == [False] * 3
     assert served(server, step(megalfs, "4", "--reader", "all")) == [True]
 

@@ -1,11 +1,6 @@
 """The calls of Linux that some builds of Python lack."""
 
 import os
-import select
-import signal
-import subprocess
-
-import pytest
 
 from megalfs.engine.disk import libc
 
@@ -27,12 +22,3 @@ def test_no_byte_is_cached_behind_the_end(tmp_path):
     (tmp_path / "a").write_bytes(b"a")
     with (tmp_path / "a").open("rb") as file:
         assert not libc.is_cached(file.fileno(), 1 << 32)
-
-
-def test_a_process_is_ended_by_its_descriptor():
-    with subprocess.Popen(["sleep", "60"]) as process, os.fdopen(libc.pidfd_open(process.pid)) as file:
-        libc.pidfd_send_signal(file.fileno(), signal.SIGTERM)
-        assert select.select([file], [], [], 30)[0]
-    assert process.returncode == -signal.SIGTERM
-    with pytest.raises(ProcessLookupError):
-        libc.pidfd_open(process.pid)

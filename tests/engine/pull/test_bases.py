@@ -174,6 +174,7 @@ def test_a_base_in_the_hub_cache_serves_the_cluster_only(lan: Lan) -> None:
         shutil.copy(before, blobs / hashlib.sha256(before.read_bytes()).hexdigest())
         machine.environ |= {
             "HF_HUB_CACHE": str(machine.home / "hub"),
+            "MEGALFS_HUB_CACHES": str(machine.home / "hub"),
             "MEGALFS_CLUSTER_SECRET": str(ann.home / "secret"),
         }
     carol.ok(f"megalfs publish {before.name}")
