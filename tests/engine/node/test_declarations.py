@@ -40,7 +40,7 @@ from megalfs.syntax.hostport import HostPort
 # A new call or route is expected to be closed, until it is added here.
 OPEN_CALLS = {
     *("offers", "manifest", "referrals", "names", "news", "meaning", "changes", "settled", "announce", "peers"),
-    *("whole", "hub", "about", "commits", "dht-announce-for", "remarks"),
+    *("whole", "hub", "about", "commits", "dht-announce-for", "remarks", "ended"),
     *("send-begin", "send-open", "send-report", "send-stop"),
 }  # fmt: skip
 ROUTES_OF_ALL_USERS = {"/v1/local/keep", "/v1/local/versions", "/v1/local/service", "/v1/local/chunks"}
