@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from megalfs.engine.disk.open_files import is_any_open, is_closed
 from megalfs.engine.disk.own_opens import count_opens, forget_opens, own_files_below, take_own_open
+from megalfs.engine.disk.touches import open_inotify
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.keep.core.loading import Loading, LoadWait
 from megalfs.keep.link_uses import time_uses, was_followed
@@ -155,7 +156,7 @@ class Loads:
             self._count_start(watched, own)
         count_opens(watched.paths())
         try:
-            self._inotify = inotify = self._inotify or INotify()
+            self._inotify = inotify = self._inotify or open_inotify()
             for folder in {name[: name.rfind("/") + 1] for name in watched.files}:
                 watched.watches.add(watch := inotify.add_watch(f"{watched.top}/{folder}", _EVENTS))
                 self._folders[watch] = watched, folder

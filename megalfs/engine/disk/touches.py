@@ -1,6 +1,20 @@
 """Reports the files of a directory that processes of this host touch, with inotify."""
 
 from pathlib import Path
+from typing import Any
+
+from megalfs.engine.disk.libc import libc
+
+
+def open_inotify() -> Any:
+    """A new `inotify_simple.INotify`, without the `ldconfig` that it would start to find the C library.
+
+    A program that forks while a process is being started holds that start up, for as long as its child lives.
+    """
+    import inotify_simple  # type: ignore[import-untyped]  # only a node needs it
+
+    inotify_simple._libc = libc()  # noqa: SLF001 - it has no option for this
+    return inotify_simple.INotify(nonblocking=True)
 
 
 class Touches:
@@ -8,9 +22,9 @@ class Touches:
 
     def __init__(self, directory: Path) -> None:
         """Raises OSError if the directory cannot be watched, such as when the user has too many watches."""
-        from inotify_simple import INotify, flags  # type: ignore[import-untyped]  # only a node needs it
+        from inotify_simple import flags
 
-        self._inotify = INotify(nonblocking=True)
+        self._inotify = open_inotify()
         self.fd: int = self._inotify.fileno()
         try:
             self._inotify.add_watch(directory, flags.ATTRIB)
