@@ -79,8 +79,9 @@ def remove(
         chosen, report.spared = waiting, True
     with map_os_errors("cannot remove everything"):
         _remove_files(store, _remove_cache_links(owner, chosen, set(targets), report), report)
-        for directory, name in () if is_dry else _noted_files(store, owner, report.places).values():
-            directory.forget(name)
+        if not (is_dry or report.spared):  # a spared version needs the notes of its paths
+            for directory, name in _noted_files(store, owner, report.places).values():
+                directory.forget(name)
         for each in partials:
             report.partials.append(each.part)
             report.remove(each.part)
