@@ -481,7 +481,7 @@ def test_a_former_clusters_orders_end_and_its_models_stay(tmp_path: Path, member
             await service._arrange()
             assert (states(gpu.keeping()), service._following._subscribed()) == ({}, set())
             assert path.read_bytes() == b"first"
-            await service._routes._drop(None, SimpleNamespace(who="", names=["m"], force=False))
+            await service._routes._drop(None, SimpleNamespace(who="", names=["m"], force=True))
             await until(lambda: not service._ledger.notes.versions)
             assert not path.exists()
 

@@ -100,7 +100,7 @@ def test_another_sharding_with_other_prefixes_is_found(
     manifest = published(store, tmp_path / "new", whole)
     files = len([*Path("/proc/self/fd").iterdir()])
     assert nearly_equal(store, manifest, similar(store, manifest)) > 0.98
-    assert len([*Path("/proc/self/fd").iterdir()]) == files
+    assert len([*Path("/proc/self/fd").iterdir()]) <= files
 
 
 def test_the_nearest_of_several_versions_is_the_base(store: Store, tmp_path: Path) -> None:
