@@ -164,7 +164,7 @@ class NameLinks:
             if hook is not None and links[location] is not None and (hook.directory, hook.name) in changed:
                 hooks.append(replace(hook, name=location[1]))  # or a roll-out would count it as passed
         self.hooks.replace(changed, hooks)
-        if hooks:
+        if hooks or self._ledger.is_unsaved:  # a fetch may have ended while this pass wrote the notes
             await self._ledger.try_write()
         failed: dict[Location, MegalfsError] = {}
         left_at: dict[str, float | None] = {}
