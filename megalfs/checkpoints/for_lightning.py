@@ -1,5 +1,5 @@
 """The callback for Lightning. Every checkpoint passes through `Trainer.save_checkpoint`, whoever asks for it."""
-# ruff: noqa: SLF001 - Lightning has no public way to wait for its background writer
+# ruff: noqa: SLF001 - Lightning has no public way to wait for its background writer, or to take SIGTERM
 
 import os
 import sys
@@ -26,7 +26,32 @@ class Saver(ModelCheckpoint):  # type: ignore[misc]
 
     def __init__(self, job: TrainingJob, **options: Any) -> None:
         super().__init__(**options)
-        self.job, self.is_writing = job, False
+        self.job, self.is_writing, self._has_sigterm = job, False, False
+
+    def setup(self, trainer: Any, module: Any, stage: str) -> None:
+        """Replaces Lightning's handler of SIGTERM. Its broadcast hangs a rank that is amid other collectives."""
+        super().setup(trainer, module, stage)
+        if trainer.world_size > 1 and self is _savers(trainer)[-1]:
+            self._has_sigterm = False
+            trainer._signal_connector._sigterm_notifier_fn = partial(self._at_sigterm, trainer)
+
+    def _at_sigterm(self, trainer: Any, number: int, _frame: object) -> None:
+        if not self._has_sigterm and trainer.strategy.launcher is not None:
+            trainer.strategy.launcher.kill(number)  # passes it to the ranks that this one has started
+        self._has_sigterm = True
+
+    def on_train_batch_end(self, trainer: Any, *more: Any, **named: Any) -> None:
+        """After SIGTERM to any rank, all stop at this step."""
+        super().on_train_batch_end(trainer, *more, **named)
+        if trainer.world_size > 1 and self is _savers(trainer)[-1]:
+            is_ending = trainer.strategy.reduce_boolean_decision(self._has_sigterm, all=False)
+            trainer._signal_connector.received_sigterm |= is_ending
+
+    def on_validation_batch_end(self, trainer: Any, *_more: Any, **_named: Any) -> None:
+        """Each rank stops by itself, since their batches may differ in number. The step stays the same meanwhile."""
+        trainer._signal_connector.received_sigterm |= self._has_sigterm
+
+    on_test_batch_end = on_validation_batch_end
 
     def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         """Tells the callback that tracks the best checkpoint where that lies now. It would forget it otherwise."""

@@ -135,9 +135,13 @@ def with_lightning(
     plugins=(),
     refusal="",
     final=False,
+    term=(),
     **options,
 ):
-    """`event` is called on each rank after step 3. The loss is lowest in the step `best`."""
+    """`event` is called on each rank after step 3. The ranks in `term` get SIGTERM in that step.
+
+    The loss is lowest in the step `best`.
+    """
     import lightning
 
     class Module(lightning.LightningModule):
@@ -153,6 +157,8 @@ def with_lightning(
                 event(self.trainer)
 
         def training_step(self, batch):
+            if self.global_step == 2 and rank() in term:
+                signal.raise_signal(signal.SIGTERM)
             self.log("loss", float(abs(self.global_step + 1 - (best or 0))))
             return self.net(batch["x"])["loss"]
 
@@ -165,7 +171,7 @@ def with_lightning(
         accelerator="cpu", devices=1, num_nodes=2, strategy="ddp", logger=False, enable_progress_bar=False,
         enable_model_summary=False,
     )  # fmt: skip
-    with refused(refusal), pytest.raises(Ended) if event else nullcontext():
+    with refused(refusal), pytest.raises(SystemExit if term else Ended) if event or term else nullcontext():
         trainer.fit(Module(), torch.utils.data.DataLoader(ROWS), ckpt_path=checkpoints.restore("out"))
     if final:
         trainer.save_checkpoint("final.ckpt")
@@ -219,6 +225,9 @@ def lightning():
     run("exception", first={"start": 0, "event": fail, "save_on_exception": True}, then={"start": 3})
     on_exception = {"start": 0, "event": fail, "others": [partial(OnExceptionCheckpoint, "out")]}
     run("on-exception", first=on_exception, then={"start": 3})
+    for term in ([0], [1], [0, 1]):
+        first = {"start": 0, "last": 9, "term": term, "save_on_exception": True}
+        run(f"sigterm-{''.join(map(str, term))}", first=first, then={"start": 3})
     of_one = {"start": 0, "event": fail_in_turn, "save_on_exception": True}
     run("exception-of-one", first=of_one, then={"start": 2}, wait=8)
     for refusal, options in {
