@@ -46,7 +46,7 @@ class TrainingJob:
         self.terms, self._root = terms, root
         self.memory = memory_of(terms.name, inherited)
         self._ranks: Ranks | None = None
-        self._pending: Background | None = None
+        self._pending: Background[str] | None = None
         self._last: Future[Any] | None = None
         self._pid, self._calls, self._is_apart = os.getpid(), 0, False
 

@@ -11,27 +11,28 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from typing import Any
 
 from megalfs.engine.net.threads import start_daemon
 
 log = logging.getLogger(__name__)
 
 
-class Background:
-    """One save or push, in a thread."""
+class Background[Result]:
+    """One save or push, in a thread. `done` is its future."""
 
-    def __init__(self, work: Callable[[], object], *, failure: str) -> None:
+    def __init__(self, work: Callable[[], Result], *, failure: str) -> None:
         """
         Args:
             failure: what the warning says if the work fails.
         """
         self._work, self._failure, self._pid = work, failure, os.getpid()
-        self._done: Future[object] = start_daemon(self._run)
+        self.done: Future[Result] = start_daemon(self._run)
         _unheard.add(self)
         if not threading.main_thread().is_alive():  # the hook has run already
             self.result()
 
-    def _run(self) -> object:
+    def _run(self) -> Result:
         try:
             return self._work()
         except Exception as error:
@@ -42,17 +43,21 @@ class Background:
 
     def has_failed(self) -> bool:
         """Waits for the work. A forked process has neither the work nor its failure."""
-        return self._pid == os.getpid() and self._done.exception() is not None
+        return self._pid == os.getpid() and self.done.exception() is not None
+
+    def take_failure(self) -> BaseException | None:
+        """Waits for the work. Its failure is then the caller's."""
+        has_failed = self.has_failed()
+        _unheard.discard(self)
+        return self.done.exception() if has_failed else None
 
     def result(self) -> None:
         """Waits for the work, and raises its failure."""
-        has_failed = self.has_failed()
-        _unheard.discard(self)
-        if has_failed:
-            self._done.result()
+        if (failure := self.take_failure()) is not None:
+            raise failure
 
 
-_unheard: set[Background] = set()
+_unheard: set[Background[Any]] = set()
 
 
 def _await_all() -> None:

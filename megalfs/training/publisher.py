@@ -1,8 +1,6 @@
 """`Publisher` publishes a trainer's weights after each step."""
 # ruff: noqa: TID251 - it compares the clock with the times of files
 
-import atexit
-import logging
 import os
 import time
 import warnings
@@ -31,7 +29,6 @@ from megalfs.devices.values import Values
 from megalfs.engine.cluster.signers import signer_for
 from megalfs.engine.formats.state_dict import cast_types, describe, parse_dtype, step_files
 from megalfs.engine.net.retries import Patience, Retries
-from megalfs.engine.net.threads import start_daemon
 from megalfs.engine.node.local_node import post_node, running_node
 from megalfs.engine.protocol.names import parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
@@ -47,6 +44,7 @@ from megalfs.fleet.receivers import Followers
 from megalfs.keep.core.lease import BEHIND_PATH, LastStep
 from megalfs.syntax.hostport import HostPort
 from megalfs.training.contents import StepContents
+from megalfs.training.ending import Background
 from megalfs.training.models import StepWeights, is_sharded, weights_of
 from megalfs.training.node import KeepingNode
 
@@ -57,7 +55,6 @@ if TYPE_CHECKING:
     from megalfs.training.sharded import Ranks
 
 
-log = logging.getLogger(__name__)
 StrPath = str | os.PathLike[str]
 _Publish = Callable[[], PublishedLink]  # the rest of a push, once the tensors are copied
 
@@ -125,7 +122,7 @@ class Publisher:
         self._signer = signer_for(settings_with(trackers=listed(tracker) or None), shares=shared)
         self._buffer = StagingBuffer()
         self._pushed_at = 0.0
-        self._pending: Future[PublishedLink] | None = None
+        self._pending: Background[PublishedLink] | None = None
         self._failure: BaseException | None = None  # of the last step, if it ran in the background
         self._last: LastStep | None = None
         self._ranks: Ranks | None = None
@@ -197,7 +194,7 @@ class Publisher:
             check: with False, a dict is published also if it differs from the start model, or has names of peft.
             wait: with False, it returns a future once the tensors are copied into a buffer, which stays until `close`.
                 The next `push` and `close` wait for that step. Its failure is logged, and `close` raises it unless a
-                later step was pushed.
+                later step was pushed. Without `close`, the process waits for it, and exits with 1 if it fails.
 
         Raises:
             UsageError: a tensor cannot be written, or no server would load the dict. The last version stays.
@@ -211,10 +208,9 @@ class Publisher:
             published = publish()
             self._readers = keys
             return published
-        self._readers, self._pending = keys, start_daemon(publish)
-        self._pending.add_done_callback(self._warn_if_failed)
-        atexit.register(self._await_step)
-        return self._pending
+        self._readers = keys
+        self._pending = Background(publish, failure=f"a step of {self.name} is not published")
+        return self._pending.done
 
     def _stage(self, push: _Push) -> _Publish:
         weights, signer = weights_of(push.source), self._signer_of(push)
@@ -301,15 +297,10 @@ class Publisher:
             self._signer.check(store, self.name)
             return self._default_readers(store) if readers is None else readers
 
-    def _warn_if_failed(self, done: Future[PublishedLink]) -> None:
-        if (error := done.exception()) is not None:
-            log.warning("a step of %s is not published: %s", self.name, error)
-
     def _await_step(self) -> None:
         if self._pending is not None:
-            self._failure = self._pending.exception()
+            self._failure = self._pending.take_failure()
             self._pending = None
-            atexit.unregister(self._await_step)
 
     def _default_readers(self, store: Store) -> list[NodeKey] | None:
         """Outside a cluster, the steps stay on this machine until the program names their readers."""

@@ -87,6 +87,22 @@ def whole_models():
     assert tf.AutoModelForCausalLM.from_pretrained(pushed(model, dtype="bfloat16")).dtype == torch.bfloat16
 
 
+def pickled_start_models():
+    """Both formats of `torch.save`. The config is silent on ties, as those of older models are."""
+    whole = llama(tie_word_embeddings=True).bfloat16().state_dict()
+    whole["model.norm.weight"] = torch.nn.Parameter(torch.ones(16))
+    whole["model.cache"] = torch.ones(2).to(torch.float8_e4m3fn)
+    for is_archive in (True, False):
+        (start := Path(f"pickled-{is_archive}")).mkdir()
+        torch.save(whole, start / "pytorch_model.bin", _use_new_zipfile_serialization=is_archive)
+        with pytest.raises(megalfs.UsageError, match="lacks 9 of its"):
+            pushed({name: each for name, each in whole.items() if "layers.1" not in name}, start)
+        with pytest.raises(megalfs.UsageError, match="in the shape"):
+            pushed(whole | {"model.norm.weight": torch.ones(4)}, start)
+        step = {name: each for name, each in whole.items() if name != "lm_head.weight"}
+        assert tensors_in(pushed(step, start, dtype="float16"))["model.norm.weight"].dtype == torch.float32
+
+
 def adapters():
     llama().save_pretrained("base")
     (model := adapter(llama())).save_pretrained("adapter")
@@ -127,4 +143,5 @@ if __name__ == "__main__":
     assert [each.exitcode for each in ranks] == [0, 0]
     os.environ["MEGALFS_ROOT"] = str(Path("alone").absolute())
     whole_models()
+    pickled_start_models()
     adapters()

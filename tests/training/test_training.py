@@ -4,6 +4,8 @@ import json
 import os
 import re
 import signal
+import subprocess
+import sys
 import threading
 from contextlib import closing
 from functools import partial
@@ -119,8 +121,9 @@ def test_a_dict_must_be_the_start_model(publisher, change, refusal):
 
 
 def test_dtype_leaves_scales_and_what_the_start_model_keeps_wider(publisher):
+    scales = ["k.weight_scale_inv", "attn.prob_scale", "attn.kv_cache_scaling_factor", "q.quantizer._amax"]
     start = {"norm.scale": HALVES, "gate.bias": ONES[0], "q.qweight": ONES.astype("i4"), "q.scales": HALVES}
-    save_file(start := start | {"k.weight_scale_inv": HALVES}, "start/model.safetensors")
+    save_file(start := start | dict.fromkeys(scales, HALVES), "start/model.safetensors")
     publisher.push(
         {name: each.astype("i4" if "qw" in name else "f4") for name, each in start.items()}, dtype="float16"
     )
@@ -208,6 +211,20 @@ def test_a_step_that_fails_in_the_background_is_logged_and_the_last_one_is_raise
     )
     with pytest.raises(megalfs.SpaceError), publisher:
         publisher.push(step(3), wait=False)
+
+
+def test_a_last_step_that_fails_in_the_background_fails_a_program_without_close(tmp_path):
+    program = """if True:
+        import numpy, megalfs.training.publisher as module
+        def fail(*_, **__):
+            raise module.UsageError("it fails")
+        module.publish_link = fail
+        module.Publisher("policy", reader="all").push({"w": numpy.ones(2)}, wait=False)
+    """
+    environ = environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:0"})
+    argv = [sys.executable, "-c", program]
+    done = subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (1, "a step of policy is not published: it fails\n")
 
 
 def test_dtype_casts_only_floats(publisher):

@@ -36,11 +36,11 @@ _TYPES = {
 _FLOATS = ("bfloat16", "float16", "float32", "float64")  # integers and quantized numbers are never cast
 CAST_WIDTHS = dict(_TYPES[name] for name in _FLOATS)  # by the name in safetensors
 ADAPTER_FILE = "adapter_model.safetensors"  # peft reads no shards
-# The scales of quantised weights. The second pattern needs such a weight beside it, since norms have scales too.
+# The scales of quantised weights and activations. The second pattern counts only in a model with such weights.
 _SCALE = re.compile(
-    r"(^|\.)(weight|input|output|[qkv])_(\w+_)?(scales?|zero_point)(_\w+)?$|_scale_inv$|\.weight\.\w+$"
+    r"(^|\.)(weight|input|output|[qkv]|kv|prob|act)_(\w+_)?(scales?|zero_point)(_\w+)?$|_scale_inv$|\.weight\.\w+$"
 )
-_MAY_BE_SCALE = re.compile(r"scale|absmax|zero|SCB")
+_MAY_BE_SCALE = re.compile(r"scal(e|ing)|a(bs)?max|zero|SCB")
 _QUANTISED = re.compile(r"int(4|8|32)|float[48]_")
 _NAMES = {dtype: name for name, (dtype, _) in _TYPES.items()}
 _WIDTHS = dict(_TYPES.values())
@@ -123,7 +123,11 @@ def cast_types(tensors: Mapping[str, Any], dtype: str, wide: Set[str]) -> dict[s
 
     def stays(name: str) -> bool:
         module, _, last = name.rpartition(".")
-        return name in wide or is_scale(name) or (module in quantised and bool(_MAY_BE_SCALE.search(last)))
+        if name in wide or is_scale(name):
+            return True
+        if last == "scale":  # also the name of a norm's weight
+            return module in quantised
+        return bool(quantised and _MAY_BE_SCALE.search(last))
 
     return {name: "" if stays(name) else dtype for name in tensors}
 

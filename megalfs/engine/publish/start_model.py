@@ -19,6 +19,7 @@ from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.formats import safetensors
 from megalfs.engine.formats.layout import Layout, NeedMore, Refused, Tensor
 from megalfs.engine.formats.state_dict import ADAPTER_FILE, CAST_WIDTHS, is_scale
+from megalfs.engine.publish.torch_file import SavedTensor, saved_tensors
 from megalfs.errors import UsageError
 
 ADAPTER_CONFIG, CONFIG = "adapter_config.json", "config.json"
@@ -41,6 +42,8 @@ _OF_LIVE_PEFT = re.compile(
 _OF_PEFT = re.compile(r"^base_model\.model\.|\.base_layer\.|(^|\.)lora_(embedding_)?[AB]($|\.)")
 _PEFT_PREFIX = "base_model.model."
 
+type Stored = Tensor | SavedTensor | None
+
 
 class StartModel(Struct, frozen=True):
     """The weights in a directory.
@@ -51,28 +54,34 @@ class StartModel(Struct, frozen=True):
     """
 
     directory: Path
-    tensors: Mapping[str, Tensor | None]
+    tensors: Mapping[str, Stored]
     config: Mapping[str, Any]
     is_adapter: bool
 
     def wide_names(self) -> set[str]:
         """The tensors that it keeps in a wider type than its others, such as the bias of a router."""
-        floats = [each for each in self.tensors.values() if each and each.dtype in CAST_WIDTHS]
+        floats = {name: each for name, each in self.tensors.items() if each and each.dtype in CAST_WIDTHS}
         counts = Counter[int]()
-        for each in floats:
-            if not is_scale(each.name):
+        for name, each in floats.items():
+            if not is_scale(name):
                 counts[CAST_WIDTHS[each.dtype]] += math.prod(each.shape)
         main = min((width for width in counts if counts[width] >= MAIN_SHARE_MIN * counts.total()), default=8)
-        return {each.name for each in floats if CAST_WIDTHS[each.dtype] > main}
+        return {name for name, each in floats.items() if CAST_WIDTHS[each.dtype] > main}
 
     def difference(self, step: Mapping[str, Tensor], twins: Iterable[Set[str]] = ()) -> str:
         """Why a step is not this model; "" if it is. `twins` are the names of step tensors with one memory."""
         shared = {name for names in twins if not names.isdisjoint(self.tensors) for name in names}
         ties = self.config.get("tie_word_embeddings")
+        places = {
+            each.place
+            for name, each in self.tensors.items()
+            if name in step and isinstance(each, SavedTensor)
+        }
         missing = [
             name
             for name, tensor in self.tensors.items()
             if name not in step and not self._is_ignored(name) and not (ties and _has_tie(name, tensor, step))
+            if not (isinstance(tensor, SavedTensor) and tensor.place in places)
         ]
         others = [
             name
@@ -99,7 +108,7 @@ class StartModel(Struct, frozen=True):
         return bool(_IGNORED.search(name) or (predicts and layer and count and int(layer[1]) >= count))
 
 
-def _has_tie(name: str, tensor: Tensor | None, others: Mapping[str, Tensor | None]) -> bool:
+def _has_tie(name: str, tensor: Stored, others: Mapping[str, Stored]) -> bool:
     """Whether a tensor is an embedding or a head, and one of some others can stand in for it."""
     return bool(_TIED.search(name)) and any(
         _TIED.search(each) and (tensor is None or other is None or other.shape == tensor.shape)
@@ -145,20 +154,30 @@ def start_models(directory: Path) -> list[StartModel]:
             config = text_config | config
         if tensors := _whole_model(directory):
             found.append(StartModel(directory, tensors, config, is_adapter=False))
-        if tensors := _tensors_in([directory / ADAPTER_FILE]):
+        if tensors := _first_of(directory, ADAPTER_FILE, "adapter_model.bin"):
             found.append(StartModel(directory, tensors, {}, is_adapter=True))
     return found
 
 
-def _whole_model(directory: Path) -> dict[str, Tensor | None]:
+def _whole_model(directory: Path) -> dict[str, Stored]:
     """Looks where transformers does, in its order. Other programs take any safetensors file."""
-    if tensors := _tensors_in([directory / "model.safetensors"]):
+    if tensors := _first_of(directory, "model.safetensors", "pytorch_model.bin"):
         return tensors
-    for index in ("model.safetensors.index.json", "pytorch_model.bin.index.json"):
-        if (files := _json_in(directory / index).get("weight_map")) and isinstance(files, dict):
+    others = (each for each in on_disk.glob(directory, "*.safetensors") if each.name != ADAPTER_FILE)
+    return _tensors_in(others) or _tensors_in(on_disk.glob(directory, "*pytorch_model*.bin"))
+
+
+def _first_of(directory: Path, *names: str) -> dict[str, Stored]:
+    """The tensors of the first file that is there, whole or as shards with an index."""
+    for file in names:
+        if tensors := _tensors_in([directory / file]):
+            return tensors
+        if (files := _json_in(directory / f"{file}.index.json").get("weight_map")) and isinstance(
+            files, dict
+        ):
             tensors = _tensors_in(directory / name for name in set(map(str, files.values())))
             return {name: tensors.get(name) for name in files}
-    return _tensors_in(each for each in on_disk.glob(directory, "*.safetensors") if each.name != ADAPTER_FILE)
+    return {}
 
 
 def _json_in(path: Path) -> dict[str, Any]:
@@ -170,16 +189,18 @@ def _json_in(path: Path) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
-def _tensors_in(paths: Iterable[Path]) -> dict[str, Tensor | None]:
-    found: dict[str, Tensor | None] = {}
+def _tensors_in(paths: Iterable[Path]) -> dict[str, Stored]:
+    found: dict[str, Stored] = {}
     for path in filter(on_disk.is_file, paths):
         status = path.stat()
-        found |= {each.name: each for each in _header(path.absolute(), status.st_size, status.st_ctime_ns)}
+        found |= _listed(path.absolute(), status.st_size, status.st_ctime_ns)
     return found
 
 
 @lru_cache(1024)
-def _header(path: Path, size: int, _changed_ns: int) -> Sequence[Tensor]:
+def _listed(path: Path, size: int, _changed_ns: int) -> Mapping[str, Stored]:
+    if path.suffix == ".bin":
+        return saved_tensors(path)
     with path.open("rb") as file:
         prefix = b""
         try:
@@ -188,5 +209,5 @@ def _header(path: Path, size: int, _changed_ns: int) -> Sequence[Tensor]:
                     break
                 prefix += more
         except Refused:  # it is no safetensors file, such as a pointer of git-lfs
-            return ()
-    return found.tensors if isinstance(found, Layout) else ()
+            return {}
+    return {each.name: each for each in found.tensors} if isinstance(found, Layout) else {}
