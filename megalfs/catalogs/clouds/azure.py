@@ -91,7 +91,8 @@ class AzureContainer:
     def below(self, prefix: str) -> Iterator[Object]:
         """As `Cloud.below`."""
         with self._asking(prefix):
-            for blob in self._client.list_blobs(name_starts_with=prefix or None, include=["metadata"]):
+            # The library's default, Arrow, needs a newer API_VERSION.
+            for blob in self._client.list_blobs(prefix or None, ["metadata"], response_format="xml"):
                 if not _is_folder(blob):
                     yield _object(blob.name, blob)
 
