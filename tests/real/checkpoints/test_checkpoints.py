@@ -255,7 +255,8 @@ def test_a_run_goes_on_after_a_new_secret_has_removed_the_machine_that_saved_it(
     lan["gone"].ok(job("c = run(copies=3); restore(c); save(c, 2)"))
     head.ok("megalfs cluster end-old-secret")
     one.ok(job("c = run(); assert restore(c) == 2; save(c, 3); save(c, 4)"))
-    assert "may have a newer version" in lan["gone"].run(job("restore(run(wait=1))")).err
+    assert "secret has ended" in (refused := lan["gone"].run(job("restore(run(wait=1))"))).err
+    assert refused.code == 1
     lan["gone"].run(job("save(run(overwrite=True, copies=1, wait=2), 9)"))
     head.ok(job("assert restore(run()) == 4"))
     assert steps(head, one) == [3, 3, 4, 4]
