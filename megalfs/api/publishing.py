@@ -31,6 +31,7 @@ from megalfs.engine.publish import unpublishing
 from megalfs.engine.publish.omissions import NO_OMISSIONS, Omissions
 from megalfs.engine.publish.publishing import PublishedLink, is_revision, publish_link, size_of
 from megalfs.engine.publish.scan import Allowed
+from megalfs.engine.store.naming import name_meant
 from megalfs.engine.store.root import Root
 from megalfs.errors import CancelledByUserError, NotFoundError, UsageError
 
@@ -91,7 +92,7 @@ def publish(
         return publish_link(
             store,
             place,
-            name=name,
+            name=name and name_meant(store, name),
             is_live=live,
             profile=None if chunk_size is None else Profile.sized(str(chunk_size)),
             peers=own_addresses(store.root, settings_with()),
@@ -134,6 +135,7 @@ def _publish_version(
 
     check_publishable(name := parse_name(name), source := parse_name(source))
     with open_store(root, publishes=True) as store:
+        name = name_meant(store, name)
         answer = run_errand(store, settings := settings_with(), lambda node: versions_of(node, source))
         found = check_held(chosen_version(answer, source), source)
         signed = name_version(store, settings, name, found, message=message, label=label)

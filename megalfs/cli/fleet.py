@@ -199,8 +199,10 @@ def _progress_line(document: dict[str, Any], names: set[str]) -> str:
 def _versions_meant(context: Context, names: set[str]) -> tuple[set[str], dict[str, str]]:
     """Reads `NAME@REV` as NAME and the oid that its machines must have, unless REV is a channel."""
     from megalfs.cli.version_lookup import fixed_version
-    from megalfs.keep.core.keep import without_channel
+    from megalfs.engine.protocol.revisions import without_main
+    from megalfs.keep.core.keep import has_publisher, without_channel
 
+    names = {without_main(name) if has_publisher(name) else name for name in names}
     oids = {
         name: oid for name in names if without_channel(name) != name and (oid := fixed_version(context, name))
     }

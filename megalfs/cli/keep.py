@@ -124,7 +124,7 @@ def _keep(context: Context) -> int:
     if not found:
         raise NotFoundError(f"no name is kept for {args.who}")
     for kept in found:
-        if kept.get("stands_for") and kept["state"] != "failed":
+        if kept.get("stands_for") and kept["state"] != "failed" and not str(kept["name"]).endswith("@main"):
             context.ui.warn(
                 f"{kept['name']} is not published, and stands for {kept['stands_for']} until it is"
             )

@@ -120,6 +120,24 @@ def allowed_by(args: argparse.Namespace) -> Allowed:
     return Allowed(links=args.follow_links, part=getattr(args, "allow_incomplete", False))
 
 
+def name_to_sign(context: Context) -> str | None:
+    """The name of `--name`, which may be typed as `NAME@main`."""
+    name: str | None = context.args.name
+    if name is None:
+        return None
+    from megalfs.engine.protocol.names import parse_name
+    from megalfs.engine.protocol.revisions import without_main
+    from megalfs.engine.store.naming import name_meant
+
+    if without_main(parse_name(name)) != name:
+        with (
+            suppress(NotFoundError),
+            context.store(create=False) as store,
+        ):  # without a root, no channel is open
+            return name_meant(store, name)
+    return without_main(name)
+
+
 def check_name(name: str | None, paths: Sequence[Path], *, is_live: bool = False) -> None:
     """Raises UsageError unless `--name` is valid and has one PATH."""
     if is_live and (name is None or STDIN in paths):
@@ -167,7 +185,7 @@ def without_secrets(context: Context, paths: Sequence[Path]) -> list[Path]:
 
 
 def _publish(context: Context) -> int:
-    name: str | None = context.args.name
+    name = context.args.name = name_to_sign(context)
     if name is not None and (source := _published_source(context.args)):
         from megalfs.cli.versions import publish_version
         from megalfs.engine.protocol.names import parse_name

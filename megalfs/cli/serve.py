@@ -25,6 +25,7 @@ from megalfs.cli.publish import (
     add_paths,
     allowed_by,
     check_name,
+    name_to_sign,
     omissions_here,
     record_of,
     show_link,
@@ -106,6 +107,7 @@ def _add_node(commands: Commands, listen_help: str) -> None:
 
 def _paths(context: Context) -> list[Path]:
     args = context.args
+    args.name = name_to_sign(context)
     check_name(args.name, args.paths, is_live=args.live)
     if args.watch and (not args.paths or STDIN in args.paths):
         raise UsageError("--watch needs a file or a directory")

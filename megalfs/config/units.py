@@ -15,6 +15,7 @@ _UNITS = {"": 1} | {
     for suffix, base in (("", 1000), ("B", 1000), ("I", 1024), ("IB", 1024))
 } | {"B": 1}  # fmt: skip
 _BYTES = r"([0-9]{1,15}(?:\.[0-9]{1,6})?) ?([A-Za-z]{0,3})(?:/s)?"
+_BITS = r"([0-9]{1,15}(?:\.[0-9]{1,6})?) ?((?i:[KMGTP]i?)?)(?:b|(?i:bits?)|bps)(?:/s)?"
 _SECONDS = {"ms": 0.001, "": 1.0, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 _DURATION = r"([0-9]{1,9}(?:\.[0-9]{1,6})?) ?([a-z]{0,3})"
 
@@ -39,8 +40,14 @@ def parse_rate(text: str) -> int:
     """Parses a rate: `200M` is 200 million bytes per second.
 
     Raises:
-        ConfigError: not a size, or zero.
+        ConfigError: not a size, zero, or spelled as bits.
     """
+    if found := re.fullmatch(_BITS, text):
+        number, prefix = found[1], found[2].upper().replace("I", "i")
+        raise ConfigError(
+            f"a rate is in bytes per second, but {text!r} looks like bits",
+            hint=f"write {float(number) / 8:g}{prefix}B for so many bits, or {number}{prefix}B for bytes",
+        )
     rate = parse_bytes(text)
     if rate == 0:
         raise ConfigError(f"a rate must be above 0: {text[:80]!r}", hint="leave the key out for no limit")

@@ -10,7 +10,7 @@ from megalfs.fleet.served import UNNAMED
 
 FRESH_S = 10.0  # a count asks every member about every run, so all viewers share one
 OTHERS_MAX = 8  # of one name
-_SHOWN = ("step", "size", "seq", "copies", "wanted", "pinned", "current", "cramped")
+_SHOWN = ("step", "size", "seq", "copies", "wanted", "pinned", "upload", "current", "cramped")
 
 
 def worth_showing(versions: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -26,9 +26,9 @@ from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.node.http.callers import Users
 from megalfs.engine.node.http.local_routes import LocalRoute, json_route
-from megalfs.engine.protocol.names import SignedName, main_name, parse_name
+from megalfs.engine.protocol.names import SignedName, main_name, named_by_hosts, parse_name
 from megalfs.engine.protocol.remarks import Remark, read_remark
-from megalfs.engine.protocol.revisions import chooses_version, split_revision, waiting_name
+from megalfs.engine.protocol.revisions import chooses_version, split_revision, waiting_name, without_main
 from megalfs.engine.store.name_history import read_remarks
 from megalfs.engine.store.naming import known_records
 from megalfs.engine.store.published_paths import total_size
@@ -143,8 +143,11 @@ class _Heard(Struct):
 
 async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, Any]:
     """The versions whose oids begin with a prefix, newest first, as a JSON object."""
-    if chooses_version(parse_name(name)):
-        meant = await resolve_revision(name, node.store, Names(node.naming, node.settings.sources))
+    names = Names(node.naming, node.settings.sources)
+    if without_main(parse_name(name)) != name:
+        name = (await resolve_revision(name, node.store, names)).record.name
+    elif chooses_version(name):
+        meant = await resolve_revision(name, node.store, names)
         name, prefix = meant.record.name, "" if meant.record.name == name else str(meant.record.oid)
     heard, holders = await _hear(node, parse_name(name)), await _holders_of(node, main_name(name))
     saved = {
@@ -203,7 +206,7 @@ async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, 
         "withdrawn": is_withdrawn,
         "waiting": "" if waiting is None or waiting.record.is_withdrawn else waiting.record.name,
         "is_label": any(each.is_of_label for each in heard.remarks.values()),
-        "reason": ruling.reason,
+        "reason": named_by_hosts(ruling.reason, heard.machines),
     }
 
 

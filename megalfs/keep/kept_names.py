@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.engine.names.core.ruling import Ruling, follows
-from megalfs.engine.names.lookup import Names, WithdrawnError, refuse_few_digits, resolve_revision
+from megalfs.engine.names.lookup import Names, WithdrawnError, newest, refuse_few_digits, resolve_revision
 from megalfs.engine.names.refusal import ContestedError, UnsureError
 from megalfs.engine.net.lan import no_neighbours
-from megalfs.engine.protocol.revisions import chooses_version
+from megalfs.engine.protocol.revisions import chooses_version, without_main
 from megalfs.engine.protocol.tracker import NAMES_PER_ANSWER_MAX
 from megalfs.engine.swarm.calls import OwnNodeError
 from megalfs.errors import MegalfsError, NotFoundError, SpaceError, StoreError, UsageError
@@ -168,7 +168,7 @@ class PublishedNames(Follower):
 
     def was_published(self, name: str) -> bool:
         """As of the name's last lookup."""
-        if without_channel(name) == name or chooses_version(name):
+        if without_channel(name) in {name, without_main(name)} or chooses_version(name):
             return True
         ruling = self._rulings.get(name)
         return ruling is not None and ruling.latest is not None
@@ -203,7 +203,7 @@ class PublishedNames(Follower):
             return self._chosen[name]
         store, main = self._node.store, without_channel(name)
         try:
-            return await resolve_revision(name, store, names, is_polling=True, has_fallback=main != name)
+            return await newest(name, store, names, is_polling=True, has_fallback=main != name)
         except MegalfsError as error:
             if main == name or isinstance(error, SpaceError | StoreError | ContestedError):
                 raise

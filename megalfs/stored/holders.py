@@ -360,7 +360,8 @@ class NameHolders:
     async def hold(self, endpoint: HostPort, wanted: WantedHold) -> HeldSave:
         """Asks one machine to fetch files. A machine that does not answer counts as an error."""
         replies = await self._ask([endpoint], messages.HOLD, wanted)
-        silence = HeldSave(len(wanted.files), 0, f"{endpoint} does not answer", TemporaryError.exit_code)
+        machine = next((each.name for each in self.machines.values() if each.endpoint == endpoint), endpoint)
+        silence = HeldSave(len(wanted.files), 0, f"{machine} does not answer", TemporaryError.exit_code)
         return replies[0].found if replies else silence
 
     async def tell(self, keys: Iterable[str], step: Literal["stage", "follow"], note: CommitNote) -> set[str]:

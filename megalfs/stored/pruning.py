@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
+from megalfs.engine.protocol.names import named_by_hosts
 from megalfs.engine.protocol.statements import sign_statement
 from megalfs.errors import NotFoundError, PolicyError, TemporaryError
 from megalfs.stored.core.freeing import SaveFate, pruned
@@ -49,6 +50,7 @@ async def prune(holders: NameHolders, wanted: WantedPrune) -> dict[str, Any]:
         )
     if (key := await asyncio.to_thread(mover_key, node.rulings, node.settings, node.key, name)) is None:
         reason = (await asyncio.to_thread(node.rulings.of, name)).reason
+        reason = named_by_hosts(reason, await holders.members.hosts(name))
         raise PolicyError(
             f"'{name}' {reason}, so this machine may not prune it", hint="ask its owner or an operator"
         )

@@ -197,6 +197,12 @@ def test_sizes(text: str, size: int) -> None:
     assert parse_bytes(text) == size
 
 
+@pytest.mark.parametrize("text", ["100Mb", "100mb", "100 Mbit/s", "100Mbps", "100Mb/s"])
+def test_a_rate_in_bits_is_refused_with_both_spellings(text: str) -> None:
+    with pytest.raises(ConfigError, match=r"write 12\.5MB for so many bits, or 100MB for bytes"):
+        parse_rate(text)
+
+
 @pytest.mark.parametrize(
     "text", ["", "M", "-1", "1e9", "1.5.5G", "1X", "1 000", "9999999P", "0x10", "1G1", "nan"]
 )

@@ -102,6 +102,15 @@ def test_a_clock_that_is_behind_expires_nothing(
         assert withdraw_name(store, "m").record.is_expired(now)
 
 
+def test_many_versions_a_second_give_no_warning_about_the_clock(tmp_path, monkeypatch, caplog):
+    now = time.time()
+    monkeypatch.setattr(time, "time", lambda: now)
+    with Store(Root.open(tmp_path, create=True)) as store:
+        seqs = [sign_name(store, MEANING).record.seq for _ in range(70)]
+    assert seqs[-1] == int(now) + 69
+    assert "clock" not in caplog.text
+
+
 def test_a_publisher_renews_its_old_names_but_no_withdrawn_one(tmp_path, monkeypatch):
     with Store(Root.open(tmp_path, create=True)) as store:
         for name in ("m", "gone"):

@@ -20,6 +20,7 @@ from megalfs.engine.names.core.ruling import Ruling, Signers
 from megalfs.engine.names.histories import History, WantedHistory
 from megalfs.engine.names.members import Members, Reply
 from megalfs.engine.names.refusal import (
+    ContestedError,
     Unaccepted,
     UnacceptedError,
     UnsureError,
@@ -31,10 +32,10 @@ from megalfs.engine.net.lan import no_neighbours
 from megalfs.engine.net.peer.cluster import secret_ended_error
 from megalfs.engine.net.web.s3 import Bucket
 from megalfs.engine.protocol.link import HF_SCHEME
-from megalfs.engine.protocol.names import SignedName, main_name
+from megalfs.engine.protocol.names import SignedName, main_name, named_by_hosts
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.protocol.remarks import Remark, read_remark
-from megalfs.engine.protocol.revisions import chooses_version, split_revision, step_of
+from megalfs.engine.protocol.revisions import chooses_version, split_revision, step_of, without_main
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.name_history import read_remarks
 from megalfs.engine.store.naming import known_records
@@ -124,6 +125,21 @@ async def resolve_revision(
     Arguments and errors are those of `newest`. For digits or a step, the result is a record of NAME, or of the
     channel for which that version was stored.
     """
+    try:
+        return await _resolve_revision(name, store, names, is_polling=is_polling, has_fallback=has_fallback)
+    except (ContestedError, WithdrawnError) as error:
+        if not is_polling:
+            await add_hosts(error, name, names)
+        raise
+
+
+async def _resolve_revision(
+    name: str, store: Store, names: Names, *, is_polling: bool, has_fallback: bool
+) -> SignedName:
+    if without_main(name) != name:
+        with suppress(NotFoundError, WithdrawnError, UnsureError):  # only an older release opens that channel
+            return await newest(name, store, names, is_polling=is_polling, has_fallback=True)
+        name = without_main(name)
     if not chooses_version(name):
         return await newest(name, store, names, is_polling=is_polling, has_fallback=has_fallback)
     with suppress(NotFoundError):  # an older release may have opened a channel with that spelling
@@ -284,6 +300,12 @@ async def newest(
     return ruling.current
 
 
+async def add_hosts(error: PolicyError, name: str, names: Names) -> None:
+    """Makes the refusal of a name say to which member each key belongs."""
+    if not names.naming.cluster.is_alone:
+        error.args = (named_by_hosts(str(error), await names.members.hosts(name)),)
+
+
 def _may_give_way(ruling: Ruling) -> bool:
     """Whether a name has a member as its owner, and is withdrawn. Other members may follow another owner then."""
     last = ruling.latest
@@ -378,6 +400,7 @@ class _Asked:
         self._name = name
         self._names = names
         self._is_any_enough = is_any_enough
+        self._has_asked_stranger = False  # one that the user has named
         self._answered: set[HostPort | str] = set()
         self._errors: dict[HostPort | str, MegalfsError] = {}
         # Untrusted keys that also signed the name, each with the source of its record.
@@ -401,6 +424,9 @@ class _Asked:
 
         async def ask(endpoint: HostPort) -> list[SignedName]:
             records = await self._records_at(endpoint, keys, is_tracker=is_tracker)
+            if not records and endpoint in names.named:
+                session = await names.naming.peers.connect(endpoint.host, endpoint.port)
+                self._has_asked_stranger |= not names.naming.cluster.has(session.key)
             is_believed = role == "peer" and str(endpoint) not in names.sources.strangers
             is_believed &= names.ruling.owner is None
             return self._accepted(endpoint, records, is_believed=is_believed)
@@ -552,13 +578,21 @@ class _Asked:
             return (refusing or [not_listed(self._root, "every node that was asked for the name")])[0]
         if not self._answered and all(error.is_retryable for error in errors):
             return UnsureError(f"no source could be asked for the name '{shown}': {errors[-1]}")
-        given = "ask its publisher for the line that seed or publish has printed"
-        if self._names.naming.settings.follows_members:
-            given = "megalfs ls --cluster lists the cluster's names"
-        return NotFoundError(
-            f"none of the sources asked knows the name '{shown}'",
-            hint=f"{_hint(self._name, given)}; {if_closed(self._root)}",
-        )
+        return NotFoundError(f"none of the sources asked knows the name '{shown}'", hint=self._advice())
+
+    def _advice(self) -> str:
+        """For a name that nobody knows. A member may read every name of its cluster."""
+        naming = self._names.naming
+        if naming.cluster.is_alone or self._has_asked_stranger:
+            given = "ask its publisher for the line that seed or publish has printed"
+            return f"{_hint(self._name, given)}; {if_closed(self._root)}"
+        if main_name(self._name) != self._name:
+            return f"megalfs versions {shlex.quote(escape_for_terminal(main_name(self._name)))} lists its versions"
+        listing = "megalfs ls --cluster lists the cluster's names"
+        reserved = [*naming.settings.hub_owners, *(naming.orders.book.hub_owners if naming.orders else ())]
+        if self._name.partition("/")[0].lower() in map(str.lower, reserved):
+            return listing
+        return "; ".join(filter(None, [listing, _hint(self._name, "")]))
 
 
 def _hint(text: str, otherwise: str) -> str:

@@ -26,6 +26,7 @@ from megalfs.engine.protocol.names import (
     NameRecord,
     SignedName,
     main_name,
+    named_by_hosts,
     owner_command,
 )
 from megalfs.engine.protocol.orders import OWNER, Order
@@ -55,11 +56,13 @@ class _Learned(Struct, frozen=True):
 
     Attributes:
         is_sure: a tracker has answered that has heard from all members.
+        hosts: the host names of the name's signers, if it is another machine's.
     """
 
     signers: Signers
     is_sure: bool
     is_ordered_shared: bool
+    hosts: dict[NodeKey, str] = {}
 
 
 async def _heard_history(name: str, naming: NameService) -> tuple[list[SignedName], list[Remark]]:
@@ -199,6 +202,8 @@ class MemberSigner(Signer):
         is_ordered_shared = naming.orders is not None and naming.orders.book.shares(name)
         self._learned[name] = _Learned(signers, is_sure, is_ordered_shared)
         ruling = await asyncio.to_thread(self._ruling, naming.store, name)
+        if ruling.claimants - {naming.cluster.own} and not (ruling.is_shared or self._operator):
+            self._learned[name] = replace(self._learned[name], hosts=await members.hosts(name))
         # The next `seq` must be higher than those of the records that it replaces.
         replaced = {operator, *naming.cluster.shared_keys(name)}
         replaced |= ruling.keys if self._operator or ruling.is_shared else set()
@@ -251,8 +256,9 @@ class MemberSigner(Signer):
         if own.public in owners or not owners:
             return own
         command = owner_command(name, next(iter(shared)) if self._shares else own.public)
+        reason = named_by_hosts(ruling.reason, self._learned[name].hosts)
         raise PolicyError(
-            f"'{escape_for_terminal(main_name(name))}' {ruling.reason},"
+            f"'{escape_for_terminal(main_name(name))}' {reason},"
             " so the cluster would ignore this machine's version",
             hint=f"an operator gives it to this machine with: {command}; or {HOW_TO_BECOME}"
             if self._settings.operator_key

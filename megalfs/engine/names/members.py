@@ -23,7 +23,9 @@ from megalfs.engine.net.lan import no_neighbours
 from megalfs.engine.protocol.endpoints import host_named_by
 from megalfs.engine.protocol.names import SignedName, main_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
+from megalfs.engine.protocol.remarks import read_remark
 from megalfs.engine.protocol.remote_calls import RemoteCall
+from megalfs.engine.store.name_history import read_remarks
 from megalfs.engine.store.published_paths import NamedBlob, id_of_file_name
 from megalfs.engine.swarm.announcer import STORE_POLL_S
 from megalfs.engine.swarm.asking import ask_all
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
     from megalfs.engine.names.service import NameService
 
 ANNOUNCED_S, AGAIN_S = 2 * STORE_POLL_S, 0.25
+SIGNERS_MAX = 20  # of the last remarks, which name their machines
 AT_ONCE = 32  # members that are asked; a node has few sessions
 
 
@@ -121,6 +124,16 @@ class Members:
     async def histories(self, wanted: WantedHistory) -> list[Reply[History]]:
         """Asks the trackers and peers about a name's history, and gives them a new record."""
         return await self._ask_sources([], HISTORY, wanted, self._naming.histories.answer)
+
+    async def hosts(self, name: str) -> dict[NodeKey, str]:
+        """The host names of the keys that have signed a name, by their remarks. So those machines may be away."""
+        remarks = await asyncio.to_thread(
+            read_remarks, self._naming.store.root, main_name(name), last=SIGNERS_MAX
+        )
+        for reply in await self.histories(WantedHistory(main_name(name), last=SIGNERS_MAX)):
+            with suppress(MegalfsError):  # a forged remark counts as none
+                remarks += map(read_remark, reply.found.remarks)
+        return {each.key: each.content.by.rpartition("@")[2] for each in remarks}
 
     async def all_histories(self, name: str, *, is_polling: bool = False) -> list[Reply[History]]:
         """Asks every member about a name's history. A tracker that has lost its root knows only the newest record.

@@ -10,6 +10,7 @@ That echo makes nobody an owner, and contests no other record.
 
 import re
 import shlex
+from collections.abc import Mapping
 from hashlib import sha256
 from typing import Literal
 
@@ -68,6 +69,13 @@ def main_name(name: str) -> str:
 def owner_command(name: str, key: NodeKey | str) -> str:
     """The command that gives a name to a key."""
     return f"megalfs cluster owner {shlex.quote(escape_for_terminal(main_name(name)))} {key}"
+
+
+def named_by_hosts(text: str, hosts: Mapping[NodeKey, str]) -> str:
+    """Adds its machine's host name to each key in a message. The key stays, since `cluster owner` takes it."""
+    for key, host in hosts.items():
+        text = text.replace(str(key), f"{key} on {escape_for_terminal(host)}")
+    return text
 
 
 class NameRecord(Struct, frozen=True, kw_only=True):

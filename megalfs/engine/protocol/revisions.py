@@ -2,6 +2,7 @@
 
 A channel and a label are both names with records of their own. A label's record has a remark that says so, and
 signers then refuse to move it. Digits and steps have no record: they choose among the records of NAME.
+`NAME@main` is NAME, as at the Hub, unless an older release has opened a channel `main`.
 """
 
 import re
@@ -11,6 +12,7 @@ from megalfs.engine.protocol.names import main_name, parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.errors import UsageError
 
+MAIN = "main"
 _DIGITS = re.compile(r"[0-9a-fA-F]{7,64}")
 _STEP = re.compile(r"step-([0-9]{1,18})")
 _LABEL = re.compile(r"\w[\w.+-]{0,99}")
@@ -19,6 +21,11 @@ _LABEL = re.compile(r"\w[\w.+-]{0,99}")
 def split_revision(name: str) -> tuple[str, str]:
     """`("llama", "v2")` for `llama@v2`, and `("llama", "")` for `llama`."""
     return (name, "") if main_name(name) == name else name.rpartition("@")[::2]
+
+
+def without_main(name: str) -> str:
+    """`llama` for `llama@main`, and any other name as it is."""
+    return main_name(name) if split_revision(name)[1] == MAIN else name
 
 
 def step_of(revision: str) -> int | None:
@@ -39,6 +46,8 @@ def label_name(name: str, label: str) -> str:
         raise UsageError(f"the label '{shown}' is refused: it has up to 100 letters, digits and . _ + -")
     if chooses_version(found := parse_name(f"{main_name(name)}@{label}")):
         raise UsageError(f"the label '{shown}' is refused: it is spelled as a version or a step")
+    if label == MAIN:
+        raise UsageError(f"the label '{MAIN}' is refused: NAME@{MAIN} is the name's newest version")
     return found
 
 

@@ -8,7 +8,14 @@ from pathlib import Path
 from megalfs import on_disk
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.names.lookup import SHORT_OID, Names, UnknownVersionError, buckets_of, resolve_revision
+from megalfs.engine.names.lookup import (
+    SHORT_OID,
+    Names,
+    UnknownVersionError,
+    add_hosts,
+    buckets_of,
+    resolve_revision,
+)
 from megalfs.engine.names.owning import remember
 from megalfs.engine.names.refusal import (
     UnacceptedError,
@@ -113,7 +120,7 @@ async def _from_any_name(
         with suppress(NotFoundError):  # a stranger's signature must not hide a member's file
             found = await _from_file_name(text, cwd, store, names, options, signers=signers)
         if found is None:
-            raise await refusal_for_pull(
+            refusal = await refusal_for_pull(
                 text,
                 error,
                 names.naming.peers,
@@ -121,7 +128,9 @@ async def _from_any_name(
                 names.naming.announcer,
                 names.sources,
                 options.repeated,
-            ) from error
+            )
+            await add_hosts(refusal, text, names)
+            raise refusal from error
     return (found,)
 
 

@@ -24,6 +24,7 @@ from megalfs.engine.formats.pointer import POINTER_BYTES_MAX, Pointer, pointer_d
 from megalfs.engine.protocol.link import HF_SCHEME, LINK_SCHEME, Kind, Link
 from megalfs.engine.protocol.names import parse_name
 from megalfs.engine.protocol.pathrules import escape_for_terminal, name_fault, unbroken
+from megalfs.engine.protocol.revisions import without_main
 from megalfs.engine.publish.moves import files_behind_symlinks, trees_at
 from megalfs.engine.pull.request import Located
 from megalfs.engine.store.reasons import Reasons
@@ -363,6 +364,8 @@ def _blob_of(store: Store, target: Target) -> Blob | None:
 def _named(store: Store, name: str) -> Blob | None:
     """The blob of the newest record of a name, whichever key signed it."""
     records = [signed.record for signed in store.names.all(name) if not signed.record.is_withdrawn]
+    if not records and without_main(name) != name:
+        return _named(store, without_main(name))
     return store.find(max(records, key=lambda record: record.seq).oid) if records else None
 
 

@@ -26,7 +26,7 @@ from megalfs.engine.protocol.names import (
 )
 from megalfs.engine.protocol.pathrules import escape_for_terminal
 from megalfs.engine.protocol.remarks import Remark, sign_remark
-from megalfs.engine.protocol.revisions import chooses_version, label_name
+from megalfs.engine.protocol.revisions import chooses_version, label_name, without_main
 from megalfs.engine.store.handing import hand_blob
 from megalfs.engine.store.name_history import (
     has_history,
@@ -86,7 +86,7 @@ def next_record(
     """
     known = store.names.get(private.public, meaning.name)
     now_s = int(time.time())  # noqa: TID251 - a record's dates are read on other machines
-    if known is not None and known.record.seq > now_s + CLOCK_S:
+    if known is not None and known.record.seq > now_s + CLOCK_S and not _is_counted(store, known.record):
         log.warning(
             "this machine's clock is behind, or was ahead earlier: it says %s, and '%s' was published at %s",
             _date(now_s),
@@ -122,6 +122,20 @@ def next_record(
             is_shared=is_shared,
         )
     return SignedName.sign(private, record)
+
+
+def _is_counted(store: Store, record: NameRecord) -> bool:
+    """Whether a `seq` says nothing about this machine's clock. More than one version a second run ahead of it."""
+    earlier = read_history(store.root, record.name, last=4)
+    return record.is_shared or any(each.record.seq == record.seq - 1 for each in earlier)
+
+
+def name_meant(store: Store, name: str) -> str:
+    """NAME for `NAME@main`, unless this root knows an open channel `main`."""
+    if without_main(name) == name:
+        return name
+    is_open = any(not each.record.is_withdrawn for each in store.names.all(name))
+    return name if is_open else without_main(name)
 
 
 def store_signed(
@@ -247,6 +261,8 @@ class Signer:
             raise PolicyError(f"'{shown}' is a label, which never moves", hint="choose another channel")
         if chooses_version(name) and not self.history(store, name)[0]:
             raise UsageError(f"the channel '{shown}' is refused: it is spelled as a version or a step")
+        if (meant := name_meant(store, name)) != name:
+            raise UsageError(f"'{shown}' is no channel", hint=f"type '{escape_for_terminal(meant)}'")
         if label and (label == name or (self.history(store, label)[0] and not self.is_label(store, label))):
             raise PolicyError(f"'{escape_for_terminal(label)}' is a channel", hint="choose another label")
         self._checked.add(name)

@@ -115,7 +115,8 @@ def ignored(seen: Sequence[SeenMachine], records: Iterable[SignedName], operator
                 hint = f"choose one: {owner_command(name, key)}; or the other withdraws the name"
                 found += [FleetFinding("bad", machine, name, text, hint) for machine, _ in split]
         elif behind:
-            text = f"its version {version[:12]} is ignored, since the name belongs to {name_of(behind[0][1])[1][0]}"
+            owner = name_of(behind[0][1])[1][0]
+            text = f"its version {version[:12]} is ignored, since the name belongs to {machines.get(owner, owner)}"
             hint = f"to accept it: {owner_command(name, key)}; otherwise publish the right version again"
             found.append(FleetFinding("bad", machines.get(key, key), name, text, hint))
     return found

@@ -21,7 +21,7 @@ from megalfs.engine.net.retries import Patience, Retries
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.protocol.names import main_name, parse_name
 from megalfs.engine.protocol.remarks import read_remark
-from megalfs.engine.protocol.revisions import chooses_version, is_waiting, split_revision
+from megalfs.engine.protocol.revisions import MAIN, chooses_version, is_waiting, split_revision
 from megalfs.engine.store.name_history import read_remarks
 from megalfs.engine.store.reasons import CLUSTER, NO_SHARE, PUBLIC, Reasons
 from megalfs.engine.swarm.calls import OwnNodeError
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from megalfs.engine.protocol.names import NameRecord
     from megalfs.hub.wanted import WantedFile
 
-MAIN = "main"
 COMMIT_DIGITS = 40
 THE_CLUSTER = "the cluster"  # stands for the URL in messages, and leads nowhere
 OFFERED_MAX = 100_000

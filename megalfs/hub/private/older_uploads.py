@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from megalfs import on_disk
 from megalfs.engine.disk.files import write_atomic
@@ -16,9 +15,6 @@ from megalfs.engine.store.snapshots import all_directories, is_staged, snapshots
 from megalfs.errors import MegalfsError
 from megalfs.hub.core.owners import is_reserved
 from megalfs.stored.saves import Saves
-
-if TYPE_CHECKING:
-    pass
 
 log = logging.getLogger(__name__)
 

@@ -17,11 +17,12 @@ from megalfs.engine.node.http.bodies import read_body
 from megalfs.engine.node.http.signs_of_life import signs_of_life
 from megalfs.engine.protocol.health import KEPT_VERSIONS
 from megalfs.engine.protocol.names import main_name
+from megalfs.engine.protocol.revisions import MAIN
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
 from megalfs.hub.core.branch_loads import Asking, Load
 from megalfs.hub.core.values import Commit, HfFile, HfRepo
 from megalfs.hub.private.cards import CARD, CARD_BYTES_MAX, card_facts
-from megalfs.hub.private.models import COMMIT_DIGITS, MAIN, THE_CLUSTER, ClusterHub, Models, ServedModel
+from megalfs.hub.private.models import COMMIT_DIGITS, THE_CLUSTER, ClusterHub, Models, ServedModel
 from megalfs.hub.private.parsing import decoded
 from megalfs.hub.proxy.llama_cpp import chosen_gguf
 from megalfs.hub.proxy.refusals import refusal

@@ -1,7 +1,6 @@
 """Makes and deletes the Hub's tags and branches, which are labels and channels."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 from msgspec import Struct
@@ -13,16 +12,13 @@ from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.node.http.bodies import read_body
 from megalfs.engine.protocol.names import main_name
 from megalfs.engine.protocol.remarks import clean_message
-from megalfs.engine.protocol.revisions import in_place_warning, label_name
+from megalfs.engine.protocol.revisions import MAIN, in_place_warning, label_name
 from megalfs.engine.store.blobs import Store
 from megalfs.errors import UsageError
 from megalfs.hub.core.values import HfRepo
-from megalfs.hub.private.models import MAIN, Models, RefusedRequestError, UnknownRevisionError
+from megalfs.hub.private.models import Models, RefusedRequestError, UnknownRevisionError
 from megalfs.hub.private.parsing import decoded, warning
 from megalfs.stored.pinning import Labelled
-
-if TYPE_CHECKING:
-    pass
 
 
 class _Tag(Struct):
@@ -52,9 +48,9 @@ class Refs:
         """Labels a revision, and moves no name."""
         asked = decoded(await read_body(request), _Tag)
         record = await self._models.record(HfRepo.parse(repo), revision)
+        if asked.tag == MAIN or await self._models.published(label_name(record.name, asked.tag)) is not None:
+            raise RefusedRequestError(409, f"{main_name(record.name)}@{asked.tag} exists already")
         name = label_name(record.name, asked.tag)
-        if asked.tag == MAIN or await self._models.published(name) is not None:
-            raise RefusedRequestError(409, f"{name} exists already")
         storage = await self._models.storage(record)
         signer = signer_for(self._settings(), message=clean_message(asked.message), label=asked.tag)
         await in_daemon_thread(signer.give_label, self._store, record)

@@ -12,11 +12,12 @@ from megalfs.engine.net.threads import for_asker
 from megalfs.engine.node.http.callers import may_steer, uid_of
 from megalfs.engine.node.http.guard import read_token_file
 from megalfs.engine.node.http.signs_of_life import signs_of_life
+from megalfs.engine.protocol.revisions import MAIN
 from megalfs.engine.store.blobs import Store
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, TemporaryError
 from megalfs.hub.core.owners import TOKEN_PREFIX, names_reserved
 from megalfs.hub.core.values import HfRepo
-from megalfs.hub.private.models import EMPTY, MAIN, Models, RefusedRequestError, UnknownRevisionError
+from megalfs.hub.private.models import EMPTY, Models, RefusedRequestError, UnknownRevisionError
 from megalfs.hub.private.reading import Reads, is_kept_for_all
 from megalfs.hub.private.uploads import CREATE_PATH, SESSIONS_PATH, UploadRoutes
 from megalfs.hub.proxy import ollama
@@ -36,8 +37,26 @@ _CHANGE = re.compile(rf"/api/models/{_REPO}/(commit|branch|tag)/")
 _CLOSED = (
     "the cluster's models need the node's hub_token in HF_TOKEN, unless this machine keeps them for all users"
 )
-# transformers sends the id of a model without safetensors to a public service, unless its discussions are an error.
-_NOT_OFFERED = "the cluster offers only the files, commits, branches and tags of models"
+# These name their repository in the body. The proxy would advise sending them to the Hub.
+_OF_ANY_OWNER = frozenset({"/api/validate-yaml", CREATE_PATH, "/api/repos/delete", "/api/repos/move"})
+# What to say instead of an answer, by path. The first match counts.
+_NOT_OFFERED = {
+    r"/api/repos/delete": "this node deletes no repository; for a model of the cluster, type megalfs unpublish"
+    " --name OWNER/NAME, and megalfs prune OWNER/NAME --keep 0; unset HF_ENDPOINT to delete one of the Hub",
+    r"/api/repos/move": "this node moves no repository; for a model of the cluster, type megalfs publish"
+    " OWNER/NAME@main --name OWNER/OTHER; unset HF_ENDPOINT to move one of the Hub",
+    r"(/api)?/(datasets|spaces|kernels|buckets|collections)\b.*": "the cluster has only models;"
+    " megalfs publish and pull take any other directory",
+    # transformers sends the id of a model without safetensors to a public service, unless this is an error.
+    rf"/api/models/{_REPO}/discussions\b.*": "the cluster has no discussions or pull requests; upload to a branch",
+    rf"/api/models/{_REPO}/(settings|user-access-request)\b.*": "the cluster's models are always private;"
+    " every member reads them",
+    rf"/api/models/{_REPO}/(super-squash|lfs-files)\b.*": "the cluster rewrites no history;"
+    " megalfs prune OWNER/NAME --keep N frees older commits",
+    r"/api/(users|organizations)/.*": "the cluster has no accounts; megalfs fleet lists its machines",
+    r"/v2/.*": "the cluster has no manifests for Ollama; use megalfs pull, and then ollama create",
+    r".*": "the cluster offers only the files, commits, branches and tags of models",
+}
 
 
 class PrivateRoutes:
@@ -66,7 +85,7 @@ class PrivateRoutes:
 
     def takes(self, request: web.Request) -> bool:
         """Whether a request must not go upstream. A model's card does not say whose it is."""
-        if request.path in {"/api/validate-yaml", CREATE_PATH} or request.path.startswith(SESSIONS_PATH):
+        if request.path in _OF_ANY_OWNER or request.path.startswith(SESSIONS_PATH):
             return bool(self._owners())
         return names_reserved(self._owners(), request.path, request.query.values())
 
@@ -113,7 +132,10 @@ class PrivateRoutes:
             or ollama.is_ollama(request)
             or (request.method in {"GET", "HEAD"}) == (kind == "paths")
         ):
-            return refusal(501, _NOT_OFFERED)
+            hints = (
+                text for path, text in _NOT_OFFERED.items() if re.fullmatch(path, request.path, re.DOTALL)
+            )
+            return refusal(501, next(hints))
         asked = found.groupdict("")
         repo, path = HfRepo.parse(asked["repo"]), asked.get("path", "")
         revision = asked.get("revision") or MAIN

@@ -18,13 +18,14 @@ from megalfs.engine.net.tasks import Tasks, repeat
 from megalfs.engine.node.http.bodies import Body, read_body, read_long_body
 from megalfs.engine.node.node import PeerNode
 from megalfs.engine.protocol.names import NameRecord, main_name
+from megalfs.engine.protocol.revisions import MAIN
 from megalfs.engine.publish.ignore import is_below_ignored, parse_rules
 from megalfs.engine.publish.publishing import some_names
 from megalfs.errors import NotFoundError, SpaceError, TemporaryError, UsageError
 from megalfs.hub.core.owners import is_reserved
 from megalfs.hub.core.values import HfRepo
 from megalfs.hub.private.commits import Commits
-from megalfs.hub.private.models import COMMIT_DIGITS, EMPTY, MAIN, Models, UnknownRevisionError
+from megalfs.hub.private.models import COMMIT_DIGITS, EMPTY, Models, UnknownRevisionError
 from megalfs.hub.private.older_uploads import OlderUploads
 from megalfs.hub.private.parsing import (
     FILE_BYTES_MAX,
@@ -175,9 +176,10 @@ class UploadRoutes:
             asked.organization and is_reserved(self._node.hub_owners, repo)
         ):
             ids = " or ".join(f"{each}/NAME" for each in self._node.hub_owners)
-            return refusal(
-                501, f"this node takes only models named {ids}; unset HF_ENDPOINT to write to the Hub"
-            )
+            hint = "unset HF_ENDPOINT to write to the Hub"
+            if asked.organization and is_reserved(self._node.hub_owners, repo):
+                hint = "megalfs publish takes any other directory"
+            return refusal(501, f"this node takes only models named {ids}; {hint}")
         _, record = await self._allowed(request, repo, MAIN)
         answer = {"url": f"{request.scheme}://{request.host}/{repo}", "name": repo}
         if record is None:

@@ -1,5 +1,6 @@
 """A published directory of a reserved owner is a model of the Hub. `private_hub` checks that nothing goes upstream."""
 
+import socket
 from random import Random
 
 import pytest
@@ -80,6 +81,36 @@ def test_what_is_absent_gets_the_code_of_the_hub(hub):
         reply = ask(hub.at_ann, path)
         assert (reply.status, reply.headers.get("x-error-code")) == (404 if code else 501, code), path
     assert hub.post("/api/validate-yaml", {"content": "secret"}).status == 200
+
+
+def test_what_is_not_offered_gets_a_hint_that_fits(hub):
+    for path, hint in {
+        "/api/datasets/acme/m": "only models",
+        "/api/models/acme/m/discussions": "upload to a branch",
+        "/api/organizations/acme/members": "no accounts",
+        "/api/repos/delete": "megalfs unpublish",
+    }.items():
+        reply = ask(hub.at_ann, path)
+        assert (reply.status, hint in reply.headers["x-error-message"]) == (501, True), path
+
+
+def test_main_is_the_name_itself_in_commands(hub):
+    first = hub.publish("acme/plain@main", {"a": b"1"})
+    hub.ann.ok("label", "acme/plain@main", "v1")
+    second = hub.publish("acme/plain", {"a": b"2"})
+    listed = hub.bob.ok("versions", "acme/plain@main", "--json").records
+    assert [each["oid"][:40] for each in listed] == [second, first]
+    hub.bob.ok("pull", "acme/plain@main", "-o", "plain")
+    assert (hub.bob.directory / "plain" / "a").read_bytes() == b"2"
+    assert hub.bob.ok("run", "acme/plain@main", "--", "cat", "{}/a").out == "2"
+    assert hub.ann.run("label", "acme/plain", "main").code == 2
+
+
+def test_a_member_is_told_what_fits_a_cluster(hub):
+    missed = hub.bob.run("pull", "acme/absent").err
+    assert ("ls --cluster" in missed, "--reader" in missed, "hf://" in missed) == (True, False, False)
+    hub.publish("acme/hers", {"a": b"1"})
+    assert f" on {socket.gethostname()}," in hub.bob.run("label", "acme/hers", "v1").err
 
 
 def test_a_single_file_is_refused_and_no_other_owner_comes_from_the_cluster(hub):

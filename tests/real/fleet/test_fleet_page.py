@@ -66,6 +66,8 @@ def test_the_page_shows_idle_members_versions_sources_and_what_a_slow_machine_wa
     for text in ("it exited with 1", f"m@canary {'d' * 12}", "starting"):
         assert text in page.text
     assert "canary: follows m@canary" in page.markup
+    assert "Legend" in page.text
+    assert "href=" not in page.markup, "another machine shows its page only to itself"
     assert not page.faults
 
 
@@ -105,13 +107,13 @@ def test_the_page_shows_a_checkpoint_and_the_loss_of_a_copy(new_node: Callable[[
     subprocess.run([sys.executable, "-c", save], cwd=head.directory, env=head.environ, check=True)
 
     url = f"http://{address}/"
-    page = look(url, head.directory, until="1 checkpoint has all its copies", picture="checkpoint.png")
-    for text in ("run7", "step 500 · 3.0 MiB", "2 copies, over 2 machines"):
+    page = look(url, head.directory, until="1 stored version has all its copies", picture="checkpoint.png")
+    for text in ("run7", "checkpoint · step 500 · 3.0 MiB", "2 copies, over 2 machines"):
         assert text in page.text
     assert not page.faults
     assert head.ok("versions", "run7").out[:12] not in ask(address, "/v1/checkpoints").body.decode()
     second.stop()
-    page = look(url, head.directory, until="1 checkpoint lacks copies", width=400)
+    page = look(url, head.directory, until="1 stored version lacks copies", width=400)
     assert "1 of 2 copies" in page.text
     assert page.width <= 400
 
@@ -134,7 +136,7 @@ def test_the_page_fits_desktop_and_phone_screens(megalfs: Megalfs) -> None:
             )  # fmt: skip
             assert page.width <= width, "nothing overflows the window"
             assert not page.faults
-            assert f"<span>{socket.gethostname().split('.')[0]}</span></a>" in page.markup, (
+            assert f"<span>{socket.gethostname().split('.')[0]}</span></div>" in page.markup, (
                 "a tile has its host name"
             )
             assert "12.4 MiB" in page.text

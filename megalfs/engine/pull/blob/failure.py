@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from megalfs.engine.store.blobs import Store
 
 
+_AWAY = "the machines that have it may be away; megalfs versions NAME says where a name's versions are"
+
+
 def no_source(store: Store, request: PullRequest, sources: BlobSources, *, saw_wrong: bool) -> MegalfsError:
     """The reason why no source is left. `saw_wrong` says that wrong bytes or a false manifest arrived."""
     name, oid = request.name, str(request.oid)
@@ -31,7 +34,9 @@ def no_source(store: Store, request: PullRequest, sources: BlobSources, *, saw_w
     if set(answers.values()) == {PeerAnswer.NOT_FOUND}:
         return NotFoundError(
             f"none of the peers asked ({len(answers)}) has {shown}",
-            hint=f"if the file has changed, ask for a new link; {if_closed(store.root)}",
+            hint=_AWAY
+            if sources.are_members
+            else f"if the file has changed, ask for a new link; {if_closed(store.root)}",
         )
     if PeerAnswer.NOT_YET in answers.values():
         return TemporaryError(f"{shown}: {last}", hint="try again, or with a longer --wait-peers")
@@ -43,6 +48,8 @@ def no_source(store: Store, request: PullRequest, sources: BlobSources, *, saw_w
         silent = sources.silent_trackers.items()
         why = ": " + "; ".join(f"the tracker {url} does not answer: {reason}" for url, reason in silent)
         hint = "check the address, and that megalfs tracker runs there"
+    elif not answers and request.sources.trackers and sources.are_members:
+        why, hint = ": no member has announced it", _AWAY
     elif not answers and request.sources.trackers and request.is_secret:
         why = ": the model may be gated or private, so foreign trackers are not asked"
         hint = "give the tracker your cluster_secret, or name a machine with --peer HOST:PORT"

@@ -102,6 +102,13 @@ class BlobSources:
         await self.offers.close()
 
     @property
+    def are_members(self) -> bool:
+        """Whether a member asks only the nodes of its settings. Readers and logins then explain no failure."""
+        asked, own = self._request.sources, self._node.settings.sources
+        has_others = set(asked.peers) - set(own.peers) or set(asked.trackers) - set(own.trackers)
+        return not (self._node.cluster.is_alone or has_others)
+
+    @property
     def is_locating(self) -> bool:
         """Whether a bucket or an LFS server has yet to say if it has the blob. An origin replaces an overdue one."""
         if self.origins:
