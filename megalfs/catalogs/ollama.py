@@ -145,6 +145,9 @@ class OllamaPull(CatalogStage):
         """`begin` has no progress."""
         return None
 
+    def judge(self) -> None:
+        """Ollama judges its blobs."""
+
     def finish(self) -> None:
         """Writes the manifest, once all blobs are there."""
         assert self._listing is not None

@@ -326,5 +326,8 @@ class CatalogPull(CatalogStage):
         """`begin` has no progress."""
         return None
 
+    def judge(self) -> None:
+        """The stage has judged the files."""
+
     def finish(self) -> None:
         """Nothing is left to do."""

@@ -239,6 +239,8 @@ class PullSet:
 
     async def _switch(self) -> None:
         """Gives the waiting files of updates their names."""
+        for pull in self._schemes.pulls:
+            await self._stop.run(pull.judge)
         jobs, again = self._outcome.jobs, list[Job]()
         for update in dict.fromkeys(job.update for job in jobs if job.update is not None):
             again += await to_the_end(

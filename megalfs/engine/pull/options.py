@@ -135,6 +135,9 @@ class SchemePull(Protocol):
     def snapshot(self) -> Snapshot | None:
         """The progress of `begin`, once it has any. Called on the event loop; does not block."""
 
+    def judge(self) -> None:
+        """Fails the jobs whose files have arrived, but must not get their names."""
+
     def finish(self) -> None:
         """Called after all jobs have ended, also after failures."""
 

@@ -202,21 +202,24 @@ class HfPull:
         """The progress of the small files that `begin` writes."""
         return replace(self._read.snapshot(), bytes_total=self._bytes_total) if len(self._read) else None
 
-    def finish(self) -> None:
-        """Completes the destination with the files that have arrived."""
-        done = [(job.target, job.wanted.oid) for _, job in self._jobs if job.final is not None]
-        remove_overtaken(done, self._node.store.root.owner())
+    def judge(self) -> None:
+        """A large index arrives with the weights, and so do their headers. An earlier version outlasts their faults."""
         verdict, name = self._verdict(), self._source.repo.path
         try:
             verdict.check(name)
             self.notes += verdict.warnings(name)
-        except IncompleteError as error:  # a large index arrives with the weights, and so do their headers
+        except IncompleteError as error:
             for file, job in self._jobs:
                 is_at_fault = (
                     is_index(file.path) or file.size in POINTER_SIZES or file.path in verdict.defects
                 )
                 if file.oid and is_at_fault:
                     job.error = job.error or error
+
+    def finish(self) -> None:
+        """Completes the destination with the files that have arrived."""
+        done = [(job.target, job.wanted.oid) for _, job in self._jobs if job.final is not None]
+        remove_overtaken(done, self._node.store.root.owner())
         self._destination.finish(self._jobs)
 
     def _search_caches(self, files: Iterable[HfFile]) -> None:

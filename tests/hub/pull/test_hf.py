@@ -433,6 +433,15 @@ def test_a_local_dir_with_links_to_the_cache_is_updated_by_force(machine: Megalf
     assert (link.read_bytes(), blob.read_bytes()) == (b"new", WEIGHTS)
 
 
+def test_weights_that_are_cut_off_replace_no_version(machine: Megalfs, hub: StandInHub) -> None:
+    machine.ok("pull", "hf://acme/minilm", "-o", "here")
+    hub.add("acme/minilm", FILES | {"config.json": b"[]", "model.safetensors": WEIGHTS[:-1]})
+    for directory in ("here", "new"):
+        assert "is cut off" in machine.run("pull", "hf://acme/minilm", "-o", directory).err
+    assert {name: (machine.directory / "here" / name).read_bytes() for name in FILES} == FILES
+    assert not (machine.directory / "new" / "model.safetensors").exists()
+
+
 @pytest.mark.parametrize(("place", "is_upstream"), [("/api/", True), ("/api/", False), ("/acme/", True)])
 def test_a_pull_waits_for_a_hub_that_hangs(
     tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, place: str, *, is_upstream: bool
