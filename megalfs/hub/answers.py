@@ -535,6 +535,7 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         own_commit: the commit of a branch in the asker's cache, if that is known.
         is_owner: whether the asker may read those caches anyway. Only then are they asked after a 429 too.
         asking: the client's request, if there is one.
+        awaits_branch: a slow Hub is awaited, since the branch may have moved. Its clients do so for a whole model.
     """
 
     answers: HubAnswers
@@ -542,6 +543,7 @@ class KnownHub(Hub, frozen=True, kw_only=True):
     own_commit: Callable[[HfRepo, str], str | None] = lambda _repo, _revision: None
     is_owner: Callable[[], bool] = lambda: True
     asking: Asking | None = None
+    awaits_branch: bool = False
 
     def ask(self, path: str, *, bytes_max: int = INFO_BYTES_MAX) -> Reply:
         """As `Hub.ask`."""
@@ -561,8 +563,10 @@ class KnownHub(Hub, frozen=True, kw_only=True):
                 raise
             if is_limit and is_provisional(found.files):
                 raise  # the client can wait, and then gets all files
-            if is_provisional(found.files) and self.answers.outage.awaits_late_answer():
-                with suppress(TemporaryError):  # the Hub was only slow, and lists all files
+            if self._was_only_slow(path) or (
+                is_provisional(found.files) and self.answers.outage.awaits_late_answer()
+            ):
+                with suppress(TemporaryError):  # the Hub has its newest commit, and lists all files
                     return self.answers.get(plain, path, self.asking).reply()
             if _searches_data(path) and may_lack_data(found.files):
                 refused = copy(error)
@@ -571,11 +575,19 @@ class KnownHub(Hub, frozen=True, kw_only=True):
                 )
                 raise refused from None
         else:
+            if known.is_old and self._was_only_slow(path):
+                reply = (known := self.answers.get(plain, path, self.asking)).reply()
             return self._for_cached_commit(path, reply) if known.is_old else reply
         reply = _from_cache(found, asked[0], path, self.url + path)
         if isinstance(refusal := _answer(reply), HubRefusalError):
             raise refusal
         return reply
+
+    def _was_only_slow(self, path: str) -> bool:
+        """Waits for the late answer of a Hub that has taken a question about a branch. Returns whether it has come."""
+        outage = self.answers.outage
+        is_awaited = self.awaits_branch and _OF_BRANCH.match(path) and isinstance(outage.cause, HubHangError)
+        return bool(is_awaited) and outage.awaits_late_answer()
 
     def _for_cached_commit(self, path: str, old: Reply) -> Reply:
         """Replaces an outdated answer about a branch with one for the commit in our cache or a neighbour's.

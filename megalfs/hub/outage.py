@@ -30,7 +30,7 @@ A plain client does better in these cases:
   the Hub, which must not wait.
 - The Hub has been unreachable for more than 30 seconds, and returns while a client would still try again. The node
   then answers 523, which clients do not retry. A 502 would delay old clients by 23 seconds for each cached file.
-- The API is unavailable or needs more than 10 seconds, and a branch has moved since its answer was stored. The
+- The API is unavailable or needs more than 30 seconds, and a branch has moved since its answer was stored. The
   stored commit is used, since neighbours may have its files. A node has the new commit once the API answers, even
   late.
 - Only the API fails, `megalfs pull` names one file, and a mirror changes its ETag. A pull writes only files that it

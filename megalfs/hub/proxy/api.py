@@ -4,6 +4,7 @@ import json
 from typing import TYPE_CHECKING
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from megalfs.engine.net.threads import for_asker, in_daemon_thread
 from megalfs.engine.node.http.bodies import read_body
@@ -45,7 +46,7 @@ class ApiRoutes:
         path = request.rel_url.raw_path_qs
         if path.startswith("/api/agent-harnesses"):
             return refusal(404, "no such page")  # each `hf` command asks, and the Hub need not know
-        hub = self._clients.hub(request)
+        hub = replace(self._clients.hub(request), awaits_branch=True)
         async with signs_of_life(request):
             try:
                 reply = await in_daemon_thread(hub.ask, path)

@@ -76,7 +76,10 @@ class HfLookup:
             node and is_ours and not (access.is_at_node and node.cluster.is_alone)
         ):  # without the secret, ask the node
             return self._of_cluster(node, target)
-        self.access = self.access.logged_in()
+        access = self.access.logged_in()
+        if isinstance(access.hub, KnownHub):
+            access = replace(access, hub=replace(access.hub, awaits_branch=not target.path))
+        self.access = access
         return self._answers.outage.outlasting(
             self.access.hub, partial(self._resolve, target), self.access.absent_s
         )

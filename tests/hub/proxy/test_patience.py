@@ -393,6 +393,23 @@ def test_a_pull_gets_the_answers_of_a_slow_hub(
     assert asyncio.run(pull(tmp_path, hub, hub_upstream=hub.url if is_upstream else None)) == FILES
 
 
+def test_a_slow_hub_does_not_hide_a_new_commit(tmp_path: Path, hub: StandInHub, clock: Clock) -> None:
+    assert asyncio.run(pull(tmp_path, hub)) == FILES
+    hub.add("acme/minilm", newer := FILES | {"config.json": b"[]"})
+    clock.api_s = 12
+    assert asyncio.run(pull(tmp_path, hub)) == newer
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, INFO)).status == 200
+        newest = hub.add("acme/minilm", FILES | {"config.json": b"3"})
+        clock.skip(61)
+        clock.api_s = 12
+        assert (await get(node, INFO)).json()["sha"] == newest.commit
+
+    clock.api_s = 0
+    play(tmp_path, hub, scene)
+
+
 # --- dropped packets --------------------------------------------------------------------------------------------
 
 
