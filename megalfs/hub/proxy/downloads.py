@@ -57,6 +57,7 @@ class _Download(Struct, eq=False):
     size: int
     has_turn: asyncio.Event  # it waits for no other pull; see `Swarms.turn`
     is_finished: asyncio.Event = field(default_factory=asyncio.Event)
+    has_ended: bool = False
     clients: int = 0
     refutations: int = 0  # the refutations noticed so far
     kept: list[KeptCopy] = []  # one for each client that got the last byte
@@ -110,6 +111,11 @@ class Downloads:
         if (download := self._running.get(oid)) is not None:
             self._note_refutations(oid, download)
         return self.spoiled.has(oid, since=since)
+
+    def doubt(self, oid: Oid) -> None:
+        """Call before a client gets unproven bytes. If the node ends first, the next may never see the same bytes."""
+        if (download := self._running.get(oid)) is not None and not download.has_ended:
+            self.spoiled.doubt(oid)
 
     def stay_open_for(self, oid: Oid, kept: KeptCopy) -> None:
         """Frees the name of a downloaded file for a client's copy. Other clients read the open descriptor meanwhile."""
@@ -181,7 +187,8 @@ class Downloads:
         async with turn:
             download.has_turn.set()
             await download.reading.ended()
-            if isinstance(download.reading, JoinedPull):
+            download.has_ended = True
+            if isinstance(download.reading, JoinedPull) or not download.reading.has_failed:
                 self._note_refutations(oid, download)
                 self.spoiled.end_doubt(oid)
             if not download.reading.has_failed:

@@ -200,6 +200,8 @@ class HubFiles:
                 yield await self._read_hub(wanted, start, stop - start)
                 return
         async with self._downloads.join(wanted) as reading:
+            if not is_ahead:  # Xet has grants that outlast a restart
+                self._downloads.doubt(wanted.oid)
             feed = Feed(
                 self._read_hub, self._downloads, reading, wanted, (start, stop), began_at, is_ahead=is_ahead
             )

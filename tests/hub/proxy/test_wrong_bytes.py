@@ -47,6 +47,26 @@ def test_a_restarted_node_remembers_wrong_bytes_for_a_while(tmp_path: Path, hub:
     asyncio.run(run())
 
 
+def test_bytes_that_a_stopped_node_never_proved_are_not_continued(tmp_path, hub, monkeypatch):
+    async def run():
+        with monkeypatch.context() as patch:
+            patch.setattr(HubStream, "ended", lambda _: asyncio.Event().wait())
+            patch.setattr("megalfs.hub.proxy.downloads.Downloads._note_refutations", lambda *_: None)
+            async with hub_node(tmp_path, hub.url) as node:
+                request = Request(
+                    f"http://127.0.0.1:{node.port}{FILE}", headers={"User-Agent": CURRENT_CLIENT}
+                )
+                with await asyncio.to_thread(urlopen, request) as response:
+                    assert await asyncio.to_thread(response.read, 2000) != WEIGHTS[:2000]
+        for each in tmp_path.rglob("*.megalfs-part*"):  # as `gc` does
+            each.unlink()
+        async with hub_node(tmp_path, hub.url) as node:
+            resumed = await get(node, FILE, Range="bytes=2000-")
+            assert (resumed.status, resumed.body == WEIGHTS) == (200, True)
+
+    asyncio.run(run())
+
+
 def test_a_script_that_was_passed_wrong_bytes_is_told_to_start_again(tmp_path, hub, monkeypatch):
     """`download-model.py` of text-generation-webui appends every successful answer to its unfinished file."""
     monkeypatch.setattr(Quotas, "room", lambda *_, **__: Room(0, 0))
