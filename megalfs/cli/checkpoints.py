@@ -60,13 +60,18 @@ def ask_holders(
 
 
 def checkpoint_warnings(versions: Sequence[dict[str, Any]]) -> list[str]:
-    """A line for each machine that cannot take its share of a run's next save, and for each upload that lost a race."""
+    """Names machines without room for a run's next save, milestones that wait, and uploads that lost a race."""
     lines = []
     for each in versions:
         name, digits = each["name"], each["oid"][:12]
         if each["current"]:
             text = "its disk or keep_quota has no room for the next save; megalfs gc, there"
             lines += [f"{machine}  {name}: {text}" for machine in each["cramped"]]
+        if each["lacks_bucket"]:
+            lines.append(
+                f"{each['by']}  {name}: the milestone {digits} is not in its bucket, and no job uploads it;"
+                f" the run's next job does, or megalfs unpin {name}@{digits} gives it up"
+            )
         if each["raced"]:
             lines.append(
                 f"{each['by']}  {name}: the commit {digits} raced with another, which has replaced it; both stay;"
@@ -263,11 +268,12 @@ def collect_checkpoints(context: Context, store: Store, report: GcReport) -> Non
             except MegalfsError as error:
                 context.ui.warn(f"kept the stored versions of {escape_for_terminal(name)}: {error}")
                 continue
-            for save in (each for each, fate in fates.items() if not fate.stays):
+            going = [each for each, fate in fates.items() if not fate.stays]
+            for save in going:
                 for path, _ in store.index.below(saves.folder(name, save)):
                     report.remove(path)
-                if not context.args.dry_run:
-                    saves.remove(name, save)
+            if not context.args.dry_run:
+                saves.remove(name, *going)
             for reason, count in Counter(each.reason for each in fates.values() if each.stays).items():
                 context.ui.note(f"kept {count_text(count, 'save')} of {escape_for_terminal(name)}: {reason}")
 
@@ -286,6 +292,8 @@ def state_words(version: dict[str, Any]) -> list[str]:
     words = [word for word in ("pinned", "best", "withdrawn") if version.get(word)]
     if version.get("rival"):
         words.append("saved by another job, and kept until megalfs prune")
+    if version.get("lacks_bucket"):
+        words.append("waits for its bucket")
     if version.get("raced"):
         words.append("replaced by a commit that raced with it")
     return [*words, f"in {version['bucket']}"] if version.get("bucket") else words

@@ -126,6 +126,8 @@ def show_fleet(context: Context, names: set[str], versions: dict[str, str] | Non
         ui.prose(*map(escape_for_terminal, lines))
     if short := _short(checkpoints):
         raise PartialError(f"a stored version of {', '.join(short[:8])} lacks copies")
+    if waiting := _without_bucket(checkpoints):
+        raise PartialError(f"a milestone of {list_text(waiting, 8)} waits for its bucket")
     if not (document["models"] or names or checkpoints):
         hint = (
             "megalfs keep NAME --on '*'"
@@ -235,7 +237,8 @@ def _wait(
         lacking = [name for name in lacking if all(name != each["name"] for each in checkpoints)]
         if not _ignored(document, names):
             unignored_at = time.monotonic()
-        is_ready = (document["models"] or checkpoints) and not (lacking or _short(checkpoints))
+        is_stored = not (_short(checkpoints) or _without_bucket(checkpoints))
+        is_ready = (document["models"] or checkpoints) and is_stored and not lacking
         if (is_ready and not _ignored(document, names)) or time.monotonic() > unignored_at + IGNORED_S:
             break
         if context.ui.has_bars:
@@ -252,6 +255,10 @@ def _with_silent(versions: list[dict[str, Any]], document: dict[str, Any]) -> li
 
 def _short(checkpoints: list[dict[str, Any]]) -> list[str]:
     return sorted({each["name"] for each in checkpoints if each["copies"] < each["wanted"]})
+
+
+def _without_bucket(checkpoints: list[dict[str, Any]]) -> list[str]:
+    return sorted({each["name"] for each in checkpoints if each["lacks_bucket"]})
 
 
 def watch_fleet(context: Context) -> Iterator[dict[str, Any]]:

@@ -272,7 +272,8 @@ def order_shared(context: Context, pattern: str) -> list[str]:
 
 
 def _sign_again(context: Context, record: NameRecord) -> None:
-    signer = partial(MemberSigner, settings := context.settings(), outside=SignerErrands(settings))
+    settings = context.settings()
+    signer = partial(MemberSigner, settings, as_operator=True, outside=SignerErrands(settings))
     with context.store(create=True) as store:
         if signer().is_label(store, record.name):
             signer(label=split_revision(record.name)[1]).give_label(store, record)

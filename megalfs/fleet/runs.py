@@ -10,11 +10,11 @@ from megalfs.fleet.served import UNNAMED
 
 FRESH_S = 10.0  # a count asks every member about every run, so all viewers share one
 OTHERS_MAX = 8  # of one name
-_SHOWN = ("step", "size", "seq", "copies", "wanted", "pinned", "upload", "current", "cramped")
+_SHOWN = ("step", "size", "seq", "copies", "wanted", "pinned", "upload", "current", "cramped", "lacks_bucket")
 
 
 def worth_showing(versions: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Each name's version, and a few that lack copies or have lost a race. A withdrawn name has no version."""
+    """Each name's version, and a few that lack copies or a bucket, or have lost a race. A withdrawn name has none."""
     live = [each for each in versions if not each["withdrawn"]]
     heads = {each["name"]: each for each in reversed(live)} | {
         each["name"]: each for each in live if each["current"]
@@ -22,11 +22,10 @@ def worth_showing(versions: list[dict[str, Any]]) -> list[dict[str, Any]]:
     shown, counts = [], Counter[str]()
     for each in versions:
         is_lasting = each["pinned"] or each["upload"] or each["withdrawn"]
+        is_short = is_lasting and each["copies"] < each["wanted"]
         if heads.get(each["name"]) is each:
             shown.append(each)
-        elif (each["raced"] or (is_lasting and each["copies"] < each["wanted"])) and counts[
-            each["name"]
-        ] < OTHERS_MAX:
+        elif (is_short or each["raced"] or each["lacks_bucket"]) and counts[each["name"]] < OTHERS_MAX:
             counts[each["name"]] += 1
             shown.append(each)
     return shown

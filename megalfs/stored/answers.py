@@ -3,9 +3,10 @@
 import asyncio
 import hashlib
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import cache
+from itertools import batched
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -17,7 +18,9 @@ from megalfs.engine.names.members import Members
 from megalfs.engine.net.socks import host_name
 from megalfs.engine.net.threads import for_asker
 from megalfs.engine.protocol.names import SignedName, main_name, parse_name
+from megalfs.engine.protocol.orders import OWNER, Order
 from megalfs.engine.protocol.remarks import read_remark
+from megalfs.engine.protocol.revisions import is_waiting
 from megalfs.engine.store.name_history import remember_remarks
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.stored import messages
@@ -25,7 +28,7 @@ from megalfs.stored.core.freeing import NameState, own_fate
 from megalfs.stored.equal_files import EqualFiles
 from megalfs.stored.fetching import SaveFetches
 from megalfs.stored.messages import PAGE_BYTES, Book, EmptyAnswer, HeldSave, Save, Survey
-from megalfs.stored.records import accepts, family_of, named_by, newest_records, revisions_of
+from megalfs.stored.records import accepts, family_of, named_by, newest_records, parsed_records, revisions_of
 from megalfs.stored.saves import Saves
 from megalfs.syntax.hostport import HostPort
 from megalfs.syntax.node_key import NodeKey
@@ -34,6 +37,8 @@ from megalfs.syntax.sources import Sources
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.swarm.calls import Asker
+
+FREED_AT_ONCE = 128  # saves; a job may begin to read one between its check and its removal
 
 
 class HolderAnswers:
@@ -87,9 +92,10 @@ class HolderAnswers:
             survey.ids = ids
             await for_asker(self._fill_head, survey, wanted, asker.key)
         await for_asker(self._fill_page, survey, wanted, ids)
+        is_sending = node.swarms.is_sending_below(self.saves.folder(name))
         for save, state in survey.saves.items():
             state.coming = sorted(coming[save].difference(state.files))
-            state.is_busy |= node.swarms.is_sending_below(self.saves.folder(name, save))
+            state.is_busy |= is_sending and node.swarms.is_sending_below(self.saves.folder(name, save))
         return survey
 
     def _fill_head(self, survey: Survey, wanted: messages.WantedSurvey, asker: NodeKey) -> None:
@@ -144,27 +150,52 @@ class HolderAnswers:
         self.changes += 1
         if has_moved:
             also = [signer] if is_accepted and not note.commit.is_upload else []
-            await self._follow(asker, name, note.records, [note.remark], also)
+            await self._follow({asker.key}, name, note.records, [note.remark], also)
         elif not is_here:
             raise NotFoundError(f"{host_name()} no longer has its files of this save")
         return EmptyAnswer()
 
+    async def recall(self, name: str) -> None:
+        """Learns a name from the uploads that lie here, since the machine that has made them may be gone for good."""
+        node = self._node
+        records = await asyncio.to_thread(self._uploaded_records, name)
+        is_ordered = node.orders is not None and node.orders.book.decides(Order(OWNER, name))
+        members = set() if is_ordered else {each.key for each in records}
+        await self._follow(members, name, [each.encode() for each in records], (), ())
+
+    def _uploaded_records(self, name: str) -> list[SignedName]:
+        """The newest record of a name and of each branch. It leaves out what this root has given up."""
+        store, newest = self._node.store, dict[str, SignedName]()
+        known = {each.key: each.record.seq for each in store.names.all(name)}
+        uploads = [each for each in self.saves.notes(name) if each.commit.is_upload]
+        for note in sorted(uploads, key=lambda each: each.commit.order):
+            for signed in parsed_records(note.records, name):
+                is_newer = signed.record.name == name and signed.record.seq > known.get(signed.key, 0)
+                if signed.key in known and not (is_newer or is_waiting(note.commit.channel)):
+                    newest[signed.record.name] = signed
+        former = store.access.membership.of_former_cluster(each.record.oid for each in newest.values())
+        return [each for each in newest.values() if each.record.oid not in former]
+
     async def _follow(
         self,
-        asker: Asker,
+        members: Collection[NodeKey],
         name: str,
         lines: Sequence[bytes],
         remarks: Sequence[bytes],
         also: Iterable[NodeKey],
     ) -> None:
-        """Stores the records and remarks whose keys count. So a name outlasts the machine that owns it."""
+        """Stores the records and remarks whose keys count. So a name outlasts the machine that owns it.
+
+        Args:
+            members: keys that are known to be members', and so may own a name that has no owner here.
+        """
         node = self._node
         records = [
             each for each in map(SignedName.parse, lines) if main_name(each.record.name) == main_name(name)
         ]
         keys = {*also, *node.cluster.shared_keys(name), *(await for_asker(node.rulings.of, name)).keys}
         if any(each.key not in keys for each in records) and node.settings.follows_members:
-            keys |= await self._elect(name, [each for each in records if each.key == asker.key])
+            keys |= await self._elect(name, [each for each in records if each.key in members])
 
         def store() -> list[SignedName]:
             for remark in map(read_remark, filter(None, remarks)):
@@ -181,11 +212,11 @@ class HolderAnswers:
         for signed in await for_asker(store):
             node.names.changes.tell(signed)
 
-    async def _elect(self, name: str, of_asker: Sequence[SignedName]) -> frozenset[NodeKey]:
-        """Learns a name's owner as a lookup does, and returns its keys. No tracker may have the asker's records yet."""
+    async def _elect(self, name: str, of_members: Sequence[SignedName]) -> frozenset[NodeKey]:
+        """Learns a name's owner as a lookup does, and returns its keys. No tracker may have the records yet."""
         rulings = self._node.rulings
         heard = await Members.of(self._node.naming).signers(name)
-        ruling = await for_asker(rulings.of, name, Signers([*heard.records, *of_asker], heard.followed))
+        ruling = await for_asker(rulings.of, name, Signers([*heard.records, *of_members], heard.followed))
         await for_asker(rulings.keep_owner, name, ruling)
         return frozenset() if ruling.rivals else ruling.keys
 
@@ -196,22 +227,34 @@ class HolderAnswers:
         """
         node, name, saves = self._node, parse_name(wanted.book.name), self.saves
         if wanted.records:
-            await self._follow(asker, name, wanted.records, wanted.remarks, ())
+            await self._follow({asker.key}, name, wanted.records, wanted.remarks, ())
         may_free = asker.key == node.key.public or await for_asker(accepts, node.rulings, name, asker.key)
-        async with self._changing:
-            run = await for_asker(self._take_book, wanted.book)
-            self.changes += 1
-            for save in (*wanted.versions, *wanted.killed):
-                state = await for_asker(saves.state, name, save)
+
+        def going(run: NameState, asked: Iterable[str]) -> list[str]:
+            found = []
+            for save in asked:
+                state = saves.state(name, save)
                 is_wanted = may_free and not (save in wanted.killed and (state.note or state.staged))
                 fate = own_fate(_with_save(run, save, state), save)
                 if is_wanted if fate is None else not fate.stays:
-                    await self._fetches.cancel(name, save)
-                    await asyncio.to_thread(saves.remove, name, save)
-                    # A deleted file keeps its space while it is open, in its swarm or as the next save's base.
-                    node.swarms.let_go_below(saves.folder(name, save), ())
-                    node.swarms.close_lost()
+                    found.append(save)
+            return found
+
+        async with self._changing:
+            run = await for_asker(self._take_book, wanted.book)
+            self.changes += 1
+            for some in batched((*wanted.versions, *wanted.killed), FREED_AT_ONCE, strict=False):
+                await self._free(name, await for_asker(going, run, some))
         return EmptyAnswer()
+
+    async def _free(self, name: str, going: Sequence[str]) -> None:
+        for save in going:
+            await self._fetches.cancel(name, save)
+        await asyncio.to_thread(self.saves.remove, name, *going)
+        # A deleted file keeps its space while it is open, in its swarm or as the next save's base.
+        for save in going:
+            self._node.swarms.let_go_below(self.saves.folder(name, save), ())
+        self._node.swarms.close_lost()
 
     def _take_book(self, book: Book) -> NameState:
         """Stores a book, without the marks that this machine does not obey. Returns what it then knows of the name."""

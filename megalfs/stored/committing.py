@@ -286,7 +286,7 @@ def _note(
         size=sum(each.size for each in entries), copies=intent.terms.copies, by=host_name()[:255],
         step=about.step, path=about.path, is_milestone=about.is_milestone, job=turn.job, branch=turn.branch,
         began=turn.began, earlier=follows.earlier, ancestors=follows.ancestors, passed=follows.passed,
-        best=save if about.is_best else follows.best,
+        best=save if about.is_best else follows.best, is_for_bucket=about.is_milestone and bool(intent.terms.to),
     )  # fmt: skip
     remark = sign_remark(key, records[-1], by=host_name(), message=about.message, step=about.step)
     line = sign_statement(key, STATEMENT, content).line

@@ -12,7 +12,7 @@ from megalfs.engine.protocol.names import SignedName, parse_name
 from megalfs.engine.protocol.revisions import step_of
 from megalfs.engine.store.naming import known_records
 from megalfs.errors import PolicyError
-from megalfs.stored.core.freeing import RIVAL, fates
+from megalfs.stored.core.freeing import RIVAL, fates, stranded
 from megalfs.stored.core.lineage import StoredCommit, last_checkpoint, named_commit, overtaken, versions_meant
 from megalfs.stored.core.placing import copies_of
 from megalfs.stored.holders import NameHolders
@@ -45,6 +45,7 @@ class Counted(Struct, frozen=True, kw_only=True):
         current, withdrawn: it is the name's version; the name is withdrawn.
         rival: it stays because another job has saved it at the same time.
         bucket: the URL of a bucket that has it.
+        lacks_bucket: it is a milestone that waits for its bucket, and no job uploads it.
         cramped: the machines that have no room for their share of it once more.
     """
 
@@ -68,6 +69,7 @@ class Counted(Struct, frozen=True, kw_only=True):
     pinned: bool
     rival: bool
     bucket: str
+    lacks_bucket: bool
     cramped: list[str]
 
 
@@ -75,7 +77,7 @@ def counted(holders: NameHolders) -> list[Counted]:
     """The versions that the last `look` has found, newest first."""
     run, machines = holders.run, holders.machines.values()
     current, found, raced = run.current, fates(run, run.commits), overtaken(run.commits.values())
-    is_one_machine = holders.is_one_machine
+    is_one_machine, waiting = holders.is_one_machine, stranded(run)
 
     def count(commit: StoredCommit) -> Counted:
         save = commit.save
@@ -91,7 +93,7 @@ def counted(holders: NameHolders) -> list[Counted]:
             best=current is not None and save == current.best, raced=save in raced and not run.is_pinned(save),
             withdrawn=run.named is not None and run.named.is_withdrawn, pinned=run.is_pinned(save),
             rival=found[save].reason == RIVAL, bucket=run.pins[save].bucket if save in run.pins else "",
-            cramped=sorted(cramped),
+            lacks_bucket=save in waiting, cramped=sorted(cramped),
         )  # fmt: skip
 
     return [count(each) for each in sorted(run.commits.values(), key=lambda each: each.order, reverse=True)]

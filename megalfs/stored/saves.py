@@ -107,9 +107,9 @@ class Saves:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             return True
-        return any(
-            each.is_pinned for each in self._store.blobs(oid for _, oid in self._store.index.below(folder))
-        )
+        index = self._store.index  # `only`, since a file may be equal in all versions
+        blobs = (index.blob(oid, only=path) for path, oid in index.below(folder))
+        return any(each is not None and each.is_pinned for each in blobs)
 
     def has_earlier(self, name: str, turn: Turn) -> bool:
         """Whether a save of the job is running that began before its turn."""
@@ -230,14 +230,21 @@ class Saves:
             self.write(book.name, "", _BOOK, msgspec.json.encode(new))
         return new
 
-    def remove(self, name: str, save: str) -> None:
-        """Deletes a save. It can be repeated after a crash."""
-        folder = self.folder(name, save)
-        with map_os_errors(f"cannot remove {str(folder)!r}"), suppress(FileNotFoundError):
-            for note in (_STAGED, _COMMIT):
-                (folder / note).unlink(missing_ok=True)
-            forget_files(self._store, dict(self._store.index.below(folder)))
-            shutil.rmtree(folder)
+    def remove(self, name: str, *saves: str) -> None:
+        """Deletes saves. It can be repeated after a crash.
+
+        Many go at once, since each change rewrites the record of a file that all versions may share.
+        """
+        folders = [self.folder(name, save) for save in saves]
+        with map_os_errors(f"cannot remove saves in {str(self.folder(name))!r}"):
+            for folder in folders:
+                (folder / _STAGED).unlink(missing_ok=True)
+                (folder / _COMMIT).unlink(missing_ok=True)
+            files = {path: oid for folder in folders for path, oid in self._store.index.below(folder)}
+            forget_files(self._store, files)
+            for folder in folders:
+                with suppress(FileNotFoundError):  # another process has removed it
+                    shutil.rmtree(folder)
 
     def _entries(self, folder: Path) -> list[Path]:
         with map_os_errors(f"cannot read {str(folder)!r}"):

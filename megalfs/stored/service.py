@@ -95,6 +95,9 @@ class CheckpointService:
         if self._known is None:  # the other members may have started with this node
             await asyncio.to_thread(self._read_runs)
             self._due = dict.fromkeys(self._names, 0)
+            for name in self._names:
+                with suppress(MegalfsError):  # the name's first round says what is wrong
+                    await self._answers.recall(name)
             return
         await asyncio.to_thread(self._read_runs)
         await self._watch()

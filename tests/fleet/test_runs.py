@@ -8,7 +8,7 @@ from megalfs.fleet.runs import FRESH_S, Runs
 VERSION = {
     "name": "run7", "oid": "ab" * 32, "bucket": "s3://runs", "step": 5, "size": 9, "seq": 1, "copies": 2, "wanted": 2,
     "pinned": False, "current": True, "withdrawn": False, "cramped": [], "machines": ["gpu1", "gpu2"],
-    "upload": False, "raced": False,
+    "upload": False, "raced": False, "lacks_bucket": False,
 }  # fmt: skip
 
 

@@ -91,15 +91,17 @@ class MemberSigner(Signer):
         message: str = "",
         label: str = "",
         shares: bool = False,
+        as_operator: bool = False,
         outside: Outside | None = None,
     ) -> None:
         """
         Args:
             shares: a name that has no owner becomes a shared one.
+            as_operator: the operator's key also signs this machine's own names.
             outside: None for a caller that runs a node, and calls `learn` before all other methods.
         """
         super().__init__(message=message, label=label)
-        self._shares = shares
+        self._shares, self._as_operator = shares, as_operator
         self._is_silent = threading.Event()  # no tracker has taken the last step
         self._outside = outside
         self._settings = settings
@@ -251,7 +253,7 @@ class MemberSigner(Signer):
             return next(iter(shared.values()))
         if trusted := self._settings.trusted_keys:
             return operator if operator and operator.public in trusted and own.public not in trusted else own
-        if operator is not None and owners - {own.public}:
+        if operator is not None and (self._as_operator or owners - {own.public}):
             return operator
         if own.public in owners or not owners:
             return own

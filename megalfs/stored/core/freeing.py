@@ -72,6 +72,14 @@ class SaveFate(Struct, frozen=True):
     reason: str
 
 
+def stranded(run: NameState) -> set[str]:
+    """The milestones that wait for their bucket, unless a job is reading one of them, as it does to upload it."""
+    uploaded = {save for save, pin in run.pins.items() if pin.bucket}
+    meant = {save for save, each in run.commits.items() if each.is_for_bucket and run.is_pinned(save)}
+    waiting = meant - uploaded
+    return waiting if waiting.isdisjoint(run.busy) else set()
+
+
 def merged(pins: Iterable[Pin]) -> dict[str, Pin]:
     """The last word about each save. It is the same in any order."""
     found: dict[str, Pin] = {}

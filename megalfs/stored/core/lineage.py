@@ -29,6 +29,7 @@ class StoredCommit(Struct, frozen=True, kw_only=True, omit_defaults=True):
         by: the coordinator's host name.
         path: the name of the file that was saved, or that of the directory with a final slash.
         is_milestone: it is pinned from the start.
+        is_for_bucket: it is a milestone that its job copies to a bucket.
         job, branch, began: those of its `Turn`.
         ancestors: the `seq` of the last ancestor in each of the latest branches.
         passed: a rollback, a fallback or `overwrite` has given up all other versions up to this `seq`.
@@ -51,6 +52,7 @@ class StoredCommit(Struct, frozen=True, kw_only=True, omit_defaults=True):
     step: int | None = None
     path: Annotated[str, Meta(max_length=256)] = ""
     is_milestone: bool = False
+    is_for_bucket: bool = False
     job: str = ""
     branch: str = ""
     began: int = 0

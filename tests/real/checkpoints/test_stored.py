@@ -78,6 +78,19 @@ def test_every_member_uploads_to_a_shared_owner(lan):
     assert "would ignore" in bob.run(hub_client("upload(7, 'acme/hers')")).err
 
 
+def test_an_operators_machine_shares_one_name_of_its_own(lan):
+    start_cluster(lan, "head", "bob", **HUB)
+    head, bob = lan["head"], lan["bob"]
+    commits = {upload(head, number): number for number in range(2)}
+    head.ok(f"megalfs label acme/m@{next(iter(commits))[:12]} v1")
+    commits[upload(head, 2)] = 2
+    head.ok("megalfs cluster owner acme/m --shared")
+    load(bob, commits | {"main": 2, "v1": 0})
+    upload(bob, 3)
+    head.ok("megalfs prune acme/m --keep 1")
+    load(bob, {"main": 3, "v1": 0})
+
+
 def test_no_drop_deletes_the_last_copy_unless_it_is_forced(lan):
     start_cluster(lan, "head", "one", "two")
     head, one, two, laptop = lan["head"], lan["one"], lan["two"], operator(lan)
@@ -127,9 +140,10 @@ def test_uploads_and_checkpoints_of_the_last_release_survive_each_step_of_the_up
     commits |= {upload(ann, number): number for number in range(2, 5)}
     ann.ok(job("c = run(); assert restore(c) == 2; save(c, 3)"))
     head.ok(job("c = run(); assert restore(c) == 3; save(c, 4)"))
-    upgrade(head)
-    wait_until(lambda: not head.run(hub_client("check('main', 4)")).code, "the restarted node knows the name")
+    head.close()
     destroy(ann)
+    upgrade(head)
+    wait_until(lambda: not head.run(hub_client("check('main', 4)")).code, "the tracker has settled")
     load(head, commits)
     assert list(versions(head)) == list(commits)[::-1]
     head.ok(job("assert restore(run()) == 4"))
@@ -150,3 +164,13 @@ def test_a_milestone_in_a_bucket_is_a_version_like_any_other(lan):
     assert one.ok("megalfs pull run7@good -o good -q > /dev/null; cat good/Step.txt").out == "4"
     one.ok("megalfs publish run7@step-2 --name run7")
     head.ok(job("assert restore(run()) == 2"))
+    one.ok("megalfs pin run7@good")
+    assert head.ok("megalfs pull run7@good -o good -q > /dev/null; cat good/Step.txt").out == "4", (
+        "without a login"
+    )
+
+    one.run(job("c = run(every=2, to='s3://absent/run7'); restore(c); save(c, 6); c.close()"))
+    waits = head.run("megalfs fleet")
+    assert (waits.code, "not in its bucket" in waits.out) == (9, True)
+    one.ok(job("c = run(every=2, to='s3://runs/run7'); restore(c); save(c, 7); c.close()"))
+    head.ok("megalfs fleet --wait 30s")
