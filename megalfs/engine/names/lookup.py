@@ -224,9 +224,12 @@ async def _versions_of(
     keys = set(names.followed or {current.key, *ruling.keys})
     if ruling.is_shared and not names.followed:  # its earlier versions may have the key of an ended secret
         keys |= {each.key for each in (*records, *(saved or ())) if each.record.is_shared}
+    # Digits name the content itself, so a stored version stays in reach when its name gets another owner.
+    of_any_key = stored if step_of(revision) is None and not names.followed else []
 
     def valid(found: list[SignedName]) -> list[SignedName]:
-        counting = (each for each in found if each.key in keys and not each.record.is_withdrawn)
+        counting = (each for each in found if each.key in keys or each in of_any_key)
+        counting = (each for each in counting if not each.record.is_withdrawn)
         return sorted(counting, key=lambda each: each.record.seq)
 
     return valid(records), [each for each in remarks if each.name == name], saved and valid(saved)
