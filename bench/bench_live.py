@@ -23,7 +23,7 @@ from statistics import mean, median
 from typing import Any, NamedTuple
 
 import numpy as np
-from common import machine, table
+from common import cpu_of, machine, table
 from netns import Host, Network, why_not
 
 LIBRARIES = [*map(str, Path(os.environ.get("TORCH_ENV", sys.prefix)).glob("lib/python*/site-packages"))]
@@ -38,6 +38,7 @@ class Step(NamedTuple):
     sent: int
     push_s: float
     last_s: float
+    cpu_s: float  # of one receiver, until it has settled
     xor_size: int
     xor_s: float
 
@@ -58,6 +59,7 @@ class Training:
     def __init__(self, stack: ExitStack, directory: Path, hosts: list[Host], model: str) -> None:
         self._stack, self._directory, self._hosts = stack, directory, hosts
         self._links: list[Path] = []
+        self._pids: list[int] = []
         self._number = 0
         self._weights = np.zeros(0, np.uint8)
         self._start(hosts[1], ["-m", "megalfs", "-q", "tracker"], {})
@@ -92,13 +94,14 @@ class Training:
         for host in self._hosts[2 + len(self._links) : 2 + count]:
             following = {"MEGALFS_KEEP": "policy", "MEGALFS_TRUSTED_KEYS": self._key}
             following["MEGALFS_KEEP_LOAD_WAIT"] = "0s"  # `step` reads the file, which would count as a load
-            self._start(host, ["-m", "megalfs", "-q", "node", "start"], following)
+            self._pids.append(self._start(host, ["-m", "megalfs", "-q", "node", "start"], following).pid)
             self._links.append(self._directory / host.name / "models" / "policy")
         self.step()
 
     def step(self) -> Step:
         """Trains and pushes once, and waits for every receiver."""
         before, self._number = self._hosts[0].bytes_sent(), self._number + 1
+        cpu_before = sum(map(cpu_of, self._pids))
         print(self._number, file=self._trainer.stdin, flush=True)
         pushed = self._read()
         while not all(link.resolve().name == pushed["oid"][:12] for link in self._links):
@@ -107,10 +110,11 @@ class Training:
             time.sleep(0.01)
         last_s, sent = time.monotonic() - pushed["began"], self._hosts[0].bytes_sent() - before
         time.sleep(SETTLE_S)
+        cpu_s = (sum(map(cpu_of, self._pids)) - cpu_before) / len(self._pids)
         old, new = self._weights, np.fromfile(self._links[0] / "model.safetensors", np.uint8)
         self._weights = new
         rival = xor_with_zstd(old, new) if old.size else (0, 0.0)
-        return Step(new.size, sent, pushed["ended"] - pushed["began"], last_s, *rival)
+        return Step(new.size, sent, pushed["ended"] - pushed["began"], last_s, cpu_s, *rival)
 
 
 def row(count: int, steps: list[Step], alone: list[Step]) -> list[str]:
@@ -126,7 +130,10 @@ def row(count: int, steps: list[Step], alone: list[Step]) -> list[str]:
         f"{xor_size / 1e6:.2f} MB",
         f"{of_xor(steps):.2f}",
         f"{of_xor(steps) / of_xor(alone):.2f}",
-        *(f"{median(getattr(each, name) for each in steps):.2f} s" for name in ("push_s", "last_s", "xor_s")),
+        *(
+            f"{median(getattr(each, name) for each in steps):.2f} s"
+            for name in ("push_s", "last_s", "cpu_s", "xor_s")
+        ),
     ]
 
 
@@ -163,6 +170,7 @@ def main() -> None:
         "to one receiver",
         "`push`",
         "to the last receiver",
+        "CPU of each",
     ]
     print(table([*head, "XOR, in memory"], [row(count, each, steps[1]) for count, each in steps.items()]))
 
