@@ -404,7 +404,12 @@ def show_link(
             ui.result(str(link.short()))
         return
     called = None if name is None else shlex.quote(name)
-    if called and origin is None and not settings.cluster_secret and not _tells_name(context, store, link):
+    if (
+        name
+        and origin is None
+        and not settings.cluster_secret
+        and not _tells_name(context, store, name, link)
+    ):
         ui.note(
             f"no other machine can pull {called} by its name: --reader KEY lets that key, --reader all anyone"
         )
@@ -415,10 +420,10 @@ def show_link(
     ui.command_for_others(f"megalfs pull {target}", str(link.short()))
 
 
-def _tells_name(context: Context, store: Store, link: Link) -> bool:
+def _tells_name(context: Context, store: Store, name: str, link: Link) -> bool:
     from megalfs.cli.readers import Readership
 
-    return Readership(store, context.settings()).has_name_readers(link.oid)
+    return Readership(store, context.settings()).has_name_readers(name, link.oid)
 
 
 def record_of(blob: PublishedLink) -> dict[str, object]:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.cli.ui import count_text
+from megalfs.engine.protocol.names import main_name
 from megalfs.engine.store.holdings import tree_of
 from megalfs.engine.store.path_marks import found_reasons
 from megalfs.engine.store.readers_text import ANYONE, readers_text
@@ -80,9 +81,13 @@ class Readership:
         keys = audience(files or [File("", PUBLIC)], self._lists)
         return keys and keys - {CLUSTER_KEY}
 
-    def has_name_readers(self, oid: Oid) -> bool:
-        """Whether any key outside the cluster may learn the names of a blob."""
+    def has_name_readers(self, name: str, oid: Oid) -> bool:
+        """Whether any key outside the cluster may learn a name of a blob."""
         keys = audience(self._files_of(oid), replace(self._lists, is_for_names=True))
+        if keys is EVERYONE and main_name(name) not in map(
+            main_name, self._store.access.rules.opened_names()
+        ):
+            keys = self._lists.allow_keys
         return self._others(keys) != NOBODY
 
     def reasons(self, oid: Oid, *, is_found: bool = False) -> list[str]:

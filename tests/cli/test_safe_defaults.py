@@ -47,6 +47,9 @@ def test_a_name_is_told_only_to_its_readers(new_node):
     assert [len(ask(address, f"/v1/names?name={each}").json()) for each in "abc"] == [0, 0, 1]
     assert [bob.run("pull", each, "--peer", address).code for each in "abc"] == [3, 0, 0]
     bob.ok("pull", closed.out.strip())
+    fill(ann.directory, {"twin": "c"})
+    assert "pull twin by its name: --reader KEY" in ann.ok("publish", "twin", "--name", "twin").err
+    assert [len(ask(address, f"/v1/names?name={each}").json()) for each in ("c", "twin")] == [1, 0]
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
@@ -68,12 +71,14 @@ def test_logins_are_left_out_unless_a_pattern_takes_them(tmp_path):
         [".env", "a/.env.local", ".aws/credentials", ".cache/huggingface/token", "id_rsa"], "x"
     )
     logins |= {
-        "tls/server.key": KEY,
+        **dict.fromkeys([".env~", ".netrc.bak", "wandb.env", ".hf_token", "client_secret_1.json"], "x"),
+        **dict.fromkeys(["tls/server.key", "deploy_key", "id_ed25519_work"], KEY),
         ".ssh/deploy": KEY,
         "sa.json": f'{{"private_key": "{KEY}"}}'.ljust(2300),
     }
     others = {
         ".env.example": "x",
+        "example.env": "x",
         "id_rsa.pub": "x",
         "ca.pem": "a certificate",
         "notes.txt": KEY,

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.engine.node.scope import Scope
+from megalfs.engine.protocol.names import main_name
 from megalfs.engine.store.blob_access import OF_HUB
 from megalfs.engine.store.holdings import is_published_here
 from megalfs.engine.store.open_names import is_open
@@ -140,12 +141,19 @@ class NodeAccess:
         """The stored records that a key outside the cluster gets: it is a listed reader, or the publisher said all."""
         oids = self.tellable(key, {each.record.oid for each in records})
         lists, public = replace(self._lists(), is_for_names=True), set(oids)
-        said = set(_admitted(key, oids, self._last_audiences(oids, lists), lists.allow_keys))
-        return [
-            each
-            for each in records
-            if each.record.oid in said or (each.record.oid in public and is_open(self._store.root, each))
-        ]
+        readers = self._last_audiences(oids, lists)
+        said = set(_admitted(key, oids, readers, lists.allow_keys))
+        opened = set(map(main_name, self._store.access.rules.opened_names())) if said else set()
+
+        def is_told(signed: SignedName) -> bool:
+            oid, name = signed.record.oid, main_name(signed.record.name)
+            if signed.key == self._own and oid in said and readers.get(oid, NOBODY) is EVERYONE:
+                return (
+                    name in opened or str(key) in lists.allow_keys
+                )  # another name may have opened equal bytes
+            return oid in said or (oid in public and is_open(self._store.root, signed))
+
+        return list(filter(is_told, records))
 
     def _last_audiences(self, oids: Collection[Oid], lists: Lists | None = None) -> dict[Oid, Readers]:
         found = self._audiences(oids, lists)

@@ -159,6 +159,11 @@ class AccessRules:
         rows = self.db.rows(query, f"name:{name}")
         return [NodeKey.parse(str(key)) for (key,) in rows if key] if rows else None
 
+    def opened_names(self) -> set[str]:
+        """The names that are open to every node."""
+        rows = self.db.rows("SELECT subject FROM opened WHERE subject GLOB 'name:*'")
+        return {str(subject).removeprefix("name:") for (subject,) in rows}
+
     def set_name_readers(self, name: str, keys: Iterable[NodeKey]) -> None:
         """Replaces the readers that the next version of a name gets. Without keys it is open to every node."""
         subject, listed = f"name:{name}", list(map(str, keys))
