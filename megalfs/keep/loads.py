@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from megalfs.engine.disk.open_files import is_any_open, is_closed
 from megalfs.engine.disk.own_opens import count_opens, forget_opens, own_files_below, take_own_open
+from megalfs.engine.disk.takeover import MANIFEST_SUFFIX
 from megalfs.engine.disk.touches import open_inotify
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.keep.core.loading import Loading, LoadWait
@@ -144,6 +145,8 @@ class Loads:
         top, sizes = os.path.realpath(path), {}
         found = (Path(folder, name) for folder, _, names in os.walk(top) for name in names)
         for file in found:
+            if file.name.endswith(MANIFEST_SUFFIX):  # `megalfs.load` reads all from one real path
+                continue
             with suppress(OSError):  # the version's check reports a lost file
                 sizes[str(file)[len(top) + 1 :]] = file.lstat().st_size
         return _Watched(top, frozenset(sizes), Loading(sizes)) if len(sizes) > 1 else None
