@@ -190,7 +190,7 @@ def test_a_dry_run_sees_that_a_directory_has_another_commit(hub: StandInHub) -> 
 
 def test_the_examples_of_the_page_work(hub: StandInHub, tmp_path: Path) -> None:
     hub.add("acme/minilm", example())
-    text = (REPOSITORY / "docs/models/hub.md").read_text(encoding="utf-8")
+    text = (REPOSITORY / "docs/reference/hub.md").read_text(encoding="utf-8")
     program = tmp_path / "page.py"
     program.write_text("".join(re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)))
     done = subprocess.run([sys.executable, program], capture_output=True, text=True, check=True)

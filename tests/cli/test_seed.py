@@ -110,7 +110,7 @@ def test_no_text_installs_megalfs_by_name() -> None:
     """The name is not registered in any package index."""
     by_name = re.compile(r"""pipx? install (?:-\S+ )*['"]?megalfs(?!-|(?:\[[\w,]+\])? @)""")
     paths = [
-        path for pattern in ("*.md", "docs/*.md", "megalfs/**/*.py") for path in REPOSITORY.glob(pattern)
+        path for pattern in ("*.md", "docs/**/*.md", "megalfs/**/*.py") for path in REPOSITORY.glob(pattern)
     ]
     assert not [path.name for path in paths if by_name.search(path.read_text(encoding="utf-8"))]
 

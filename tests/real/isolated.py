@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 from machines import MBIT, Lan, Machine
 from netns import Network, why_not
-from processes import REPOSITORY, Reply, ask, wait_until
-from test_transcripts import Page, Step, parse
+from processes import Reply, ask, wait_until
 
 GIT_CONFIG = "[user]\nname = {0}\nemail = {0}@example.org\n[init]\ndefaultBranch = main\n"
 
@@ -90,18 +89,3 @@ def wait_for_port(machine: Machine, port: int) -> None:
         return False
 
     wait_until(answers, f"port {port} answers", timeout_s=180)
-
-
-def type_page(lan: Lan, name: str, before: Callable[[str], object] = lambda _: None) -> None:
-    """Types a page that `make test` leaves out. `before` gets each command."""
-    text = (REPOSITORY / "docs" / name).read_text(encoding="utf-8")
-    steps = [step for step in parse(text) if isinstance(step, Step)]
-    assert steps
-    page = Page(lan)
-    try:
-        for step in steps:
-            before(step.command)
-            page.run(step)
-    finally:
-        faults = page.close()
-    assert not faults

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from hf_clients import hf_client
 from machines import Lan, lan
+from pages import type_page
 from processes import REPOSITORY, environment
 from real.parts import NEWEST_PYTHON, need, pip
-from test_transcripts import Given, Page, Step, parse
 
 from megalfs.version import __version__
 
@@ -118,19 +118,7 @@ def install(run: Run, place: Path, tool: str, spec: str, cwd: Path) -> tuple[Pat
 def type_the_readme(lan: Lan, commands: Path) -> None:
     """Types README.md on machines that have only the installed megalfs and the Hub's client."""
     path = f"{commands}:/usr/sbin:/usr/bin:/sbin:/bin:{hf_client(lan['bob'].home, '').bin}"
-    page = Page(lan)
-    try:
-        for step in parse((REPOSITORY / "README.md").read_text(encoding="utf-8")):
-            if isinstance(step, Given):
-                page.give(step)
-            elif isinstance(step, Step):
-                lan[step.machine].environ["PATH"] = path
-                page.run(step)
-            else:
-                page.serve(step)
-    finally:
-        faults = page.close()
-    assert not faults
+    type_page(lan, "README.md", lambda step: lan[step.machine].environ.update(PATH=path))
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""One user edits and publishes directories, and another one pulls them. Checks the promises of docs/files.md.
+"""One user edits and publishes directories, and another one pulls them. Checks the promises of docs/reference/files.md.
 
 python tests/soak/directories.py [--rounds 20] [--steps 60] [--seed N]
 """

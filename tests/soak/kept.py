@@ -2,7 +2,7 @@
 
     python tests/soak/kept.py [--rounds 20] [--steps 60] [--seed N]
 
-Checks the promises of docs/cluster.md.
+Checks the promises of docs/reference/cluster.md.
 """
 
 import os

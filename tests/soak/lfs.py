@@ -1,4 +1,4 @@
-"""Three users share a repository through git-lfs, a tracker and perhaps a home. Checks the promises of docs/git-lfs.md.
+"""Three users share a repository through git-lfs, a tracker and perhaps a home. Checks docs/reference/git-lfs.md.
 
 python tests/soak/lfs.py [--rounds 20] [--steps 60] [--seed N]
 """

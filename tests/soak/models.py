@@ -2,7 +2,7 @@
 
     python tests/soak/models.py [--rounds 20] [--steps 60] [--seed N]
 
-Each step checks the promises of docs/models/hub.md.
+Each step checks the promises of docs/reference/hub.md.
 """
 
 import hashlib

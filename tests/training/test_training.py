@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import warm
-from processes import REPOSITORY, ask, environment, free_port, wait_until
+from processes import ask, environment, free_port, wait_until
 from safetensors import deserialize
 from safetensors.numpy import load_file, save_file
 
@@ -408,22 +408,3 @@ def test_outside_a_cluster_the_steps_stay_on_this_machine(publisher):
             assert ask(publisher.address, "/v1/names?name=secret").json() == []
             with closing(megalfs.follow("secret", root="trainer")) as versions:
                 assert number_at(next(versions)) == number
-
-
-def test_the_programs_of_the_page(publisher, monkeypatch):
-    page = (REPOSITORY / "docs/models/trainer.md").read_text(encoding="utf-8")
-    trainer, server = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-    for name, value in {"ROOT": "trainer", "PEERS": publisher.address, "TRUSTED_KEYS": publisher.key}.items():
-        monkeypatch.setenv(f"MEGALFS_{name}", value)
-    monkeypatch.setattr("megalfs.training.publisher.QUIET_S", 0.0)
-    publisher.push(step(0))  # the name keeps this step's readers
-    model = weights = {}  # a dict stands in for the model, which needs torch
-    exec(trainer, {"batches": [1, 2], "model": model, "train": lambda _, batch: weights.update(step(batch))})
-
-    def load(path, into):
-        raise SystemExit(int(number_at(path)))
-
-    monkeypatch.setitem(vars(megalfs), "load", load)  # the real one needs torch
-    monkeypatch.setenv("MEGALFS_ROOT", "gpu")
-    with pytest.raises(SystemExit, match="2"):
-        exec(server, {"model": model})

@@ -71,9 +71,9 @@ class Subscriptions(Part, frozen=True):
         float | None,
         Form(optional(parse_duration), duration_text, decimals=6),
         Mark.CHANGEABLE,
-        """How long each replaced version stays, for programs that are loading it. It is removed sooner if space is
-        needed, and later if a program has it open. "": an hour, and unless keep_versions is set, only for the
-        last two; on a network file system, until `megalfs gc`.""",
+        """How long each replaced version stays, for programs that are loading it. A version goes sooner if space is
+        needed, and later if a program has it open. "": the last two replaced versions stay for an hour, or all of
+        them if keep_versions is set. On a network file system they stay until `megalfs gc`.""",
     ] = None
     keep_load_wait: Annotated[
         Duration,

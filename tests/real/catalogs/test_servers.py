@@ -18,17 +18,18 @@ from bench_catalogs import UPLOAD
 from catalog_servers import IDENTITY, PASSWORD, USER
 from machines import MBIT, Lan, Machine, commands_path
 from netns import Network, why_not
+from pages import made_up_file, type_page
 from processes import wait_until
 from real import parts
 from real.hub.test_other_clients import MAKE_MODEL
-from real.isolated import request, type_page, wait_for_port
+from real.isolated import request, wait_for_port
 from stand_in_catalogs import files_in
 from warm import PATIENT
 
 BUCKETS, REGISTRY, LIBRARY = "s3.example.org", "registry.example.org", "registry.ollama.ai"
 TOKENS, PLAIN = f"{REGISTRY}:5001", f"{REGISTRY}:5002"
 LLAMA = {"config.json": b"{}"} | {
-    f"model-0000{n}-of-00002.safetensors": Random(n).randbytes(6_000_000) for n in (1, 2)
+    name: made_up_file(name, 6_000_000) for name in (f"model-0000{n}-of-00002.safetensors" for n in (1, 2))
 }
 SHARD_BYTES, MEMBERS = 10 << 20, [f"gpu{n}" for n in range(1, 9)]
 SHARDS = [f"model-0000{n}-of-00008.safetensors" for n in range(1, 9)]
@@ -150,7 +151,7 @@ def test_the_page(world, new):
     log_in(first, REGISTRY)
     log_in(second, REGISTRY)
     start_ollama(first)
-    type_page(world.lan, "models/buckets.md")
+    type_page(world.lan, "docs/buckets.md")
 
 
 def test_each_kind_of_login_at_a_registry(world, new):

@@ -1,4 +1,4 @@
-"""An operator's day on machines with the settings of docs/cluster.md."""
+"""An operator's day on machines with the settings of docs/guides/cluster.md."""
 
 import os
 import pty

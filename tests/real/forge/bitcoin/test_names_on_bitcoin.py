@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 from machines import Lan, Machine
+from pages import Step, type_page
 from processes import REPOSITORY, Reply, wait_until
 from real.internet import RealDht, published
-from real.isolated import isolated, new_user, request, rpc, type_page
+from real.isolated import isolated, new_user, request, rpc
 from real.parts import BCOIN, need
 
 from megalfs.forge.bitcoin.core import NameRequest
@@ -107,12 +108,12 @@ def test_the_commands_of_the_docs_page_work(
     ann.start("megalfs node start", until="ctrl-c")
     watcher("bob")
 
-    def mine(command: str) -> None:
-        for _ in range(2 if "lookup" in command else 0):
+    def mine(step: Step) -> None:
+        for _ in range(2 if "lookup" in step.command else 0):
             bitcoin.wait_for_transaction()
             bitcoin.mine(6)
 
-    type_page(isolated, "git/names.md", mine)
+    type_page(isolated, "docs/git/names.md", mine)
 
 
 def test_a_front_runner_loses(bitcoin: Bitcoin, watcher: Callable[[str], Machine]) -> None:

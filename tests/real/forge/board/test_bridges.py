@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 from machines import Lan, Machine
+from pages import type_page
 from processes import Done, Running, wait_until
-from real.isolated import inside, isolated, new_user, request, type_page, wait_for_port
+from real.isolated import inside, isolated, new_user, request, wait_for_port
 from real.parts import SYNAPSE, need
 from real.social_front import SYNAPSE_PORT, SocialFront
 
@@ -124,7 +125,7 @@ def test_the_page(isolated: Lan, synapse: Synapse, front: SocialFront, ann: Mach
     (ann.home / "matrix-token").write_text(synapse.token)
     (ann.home / "mastodon-token").write_text(front.token)
     start(ann)
-    type_page(isolated, "git/notices.md")
+    type_page(isolated, "docs/git/notices.md")
     for posts in (lambda: synapse.notices(room), lambda: front.statuses):
         assert wait_for(posts, "Crashes") == ["new issue: Crashes on empty input (Ann)"]
 

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 from machines import Lan, Machine, commands_path
+from pages import type_page
 from processes import Done, wait_until
 from real.internet import start_socks
-from real.isolated import inside, isolated, new_user, request, rpc, type_page, wait_for_port
+from real.isolated import inside, isolated, new_user, request, rpc, wait_for_port
 from real.parts import ANVIL, KUBO, need
 
 from megalfs.errors import TemporaryError
@@ -155,7 +156,9 @@ def refs(user: Machine, directory: str = "w") -> str:
 
 def test_the_page(isolated: Lan, servers: Servers, new_user: Callable[..., Machine]) -> None:
     ann, _ = new_user("ann"), new_user("bob")
-    type_page(isolated, "git/mango.md", lambda command: command.startswith("URL=") and servers.fund(ann))
+    type_page(
+        isolated, "docs/git/mango.md", lambda step: step.command.startswith("URL=") and servers.fund(ann)
+    )
 
 
 def test_push_clone_fetch_and_delete(
