@@ -1,12 +1,13 @@
 """Points a name to a version that is published already. A version is an entry in the answer of `versions_of`."""
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
 from megalfs.engine.cluster.signers import is_member, signer_for
-from megalfs.engine.protocol.names import SignedName, main_name
-from megalfs.engine.protocol.revisions import chooses_version
+from megalfs.engine.protocol.names import NameRecord, SignedName, main_name
+from megalfs.engine.protocol.revisions import chooses_version, waiting_name
 from megalfs.engine.store.name_history import remember_name
 from megalfs.engine.store.naming import known_records
 from megalfs.errors import NotFoundError, UsageError
@@ -71,7 +72,18 @@ def name_version(
                 hint="run this as the user who publishes the name",
             )
         remember_name(store.root, earlier)  # so that the new record is a rollback
-    return signer.sign(store, replace(earlier.record, name=name), send=send)
+    signed = signer.sign(store, replace(earlier.record, name=name), send=send)
+    if earlier.record.name == waiting_name(name):
+        _end_waiting(store, settings, earlier.record)
+    return signed
+
+
+def _end_waiting(store: Store, settings: Settings, released: NameRecord) -> None:
+    """An upload that a person has released no longer blocks those of other machines."""
+    signer = signer_for(settings)
+    with suppress(NotFoundError):  # it has ended already
+        if signer.current(store, released.name).oid == released.oid:
+            signer.sign(store, released, is_withdrawn=True)
 
 
 def label_version(

@@ -198,6 +198,12 @@ class Models:
             return await Retries(_SETTLING, is_passing=_is_starting).run_async(lambda: self._resolve(name))
         return None
 
+    async def is_empty(self, repo: HfRepo, revision: str) -> bool:
+        """Whether a client has created a repository or a branch here, and no machine has given it a commit."""
+        return (repo, revision) in self.empty and await self.published(
+            await self.name_of(repo, revision)
+        ) is None
+
     async def name_of(self, repo: HfRepo, revision: str) -> str:
         """The name of a branch or a tag, in the spelling that is published already."""
         names = self.spellings(repo)

@@ -112,6 +112,8 @@ class Reads:
 
     async def commits(self, repo: HfRepo, revision: str) -> web.Response:
         """The versions up to a revision, newest first, on one page."""
+        if await self._models.is_empty(repo, revision):
+            return web.json_response([])
         versions = await self._models.history(await self._models.record(repo, revision))
         return web.json_response([_commit(each) for each in versions])
 
@@ -173,13 +175,15 @@ class Reads:
 
     async def _refs(self, repo: HfRepo) -> web.Response:
         """The channels as branches, and the labels as tags."""
-        name = (await self._models.record(repo, MAIN)).name
         refs: dict[str, list[dict[str, str]]] = {
             "branches": [],
             "tags": [],
             "converts": [],
             "pullRequests": [],
         }
+        if await self._models.is_empty(repo, MAIN):
+            return web.json_response(refs)
+        name = (await self._models.record(repo, MAIN)).name
         for revision in (MAIN, *await self._models.revisions(name)):
             with suppress(NotFoundError):  # it has just been withdrawn
                 record = await self._models.record(repo, revision)

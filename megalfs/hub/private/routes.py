@@ -24,14 +24,15 @@ from megalfs.hub.proxy import ollama
 from megalfs.hub.proxy.refusals import refusal, status_for
 
 _REPO = r"(?P<repo>[^/]+/[^/]+)"
+_REF = r"(?:refs/(?:heads|tags)/)?"  # as `list_repo_refs` spells a revision
 _READS = {
-    "info": rf"/api/models/{_REPO}(?:/revision/(?P<revision>.+)|/auth-check)?",
-    "tree": rf"/api/models/{_REPO}/tree/(?P<revision>[^/]+)(?P<path>/.*)?",
-    "paths": rf"/api/models/{_REPO}/paths-info/(?P<revision>.+)",
+    "info": rf"/api/models/{_REPO}(?:/revision/{_REF}(?P<revision>.+)|/auth-check)?",
+    "tree": rf"/api/models/{_REPO}/tree/{_REF}(?P<revision>[^/]+)(?P<path>/.*)?",
+    "paths": rf"/api/models/{_REPO}/paths-info/{_REF}(?P<revision>.+)",
     "refs": rf"/api/models/{_REPO}/refs",
-    "commits": rf"/api/models/{_REPO}/commits/(?P<revision>.+)",
+    "commits": rf"/api/models/{_REPO}/commits/{_REF}(?P<revision>.+)",
     "tag": rf"/v2/{_REPO}/manifests/(?P<path>[^/]+)",
-    "file": rf"(?:/models)?/{_REPO}/(?:resolve|raw)/(?P<revision>[^/]+)/(?P<path>.+)",
+    "file": rf"(?:/models)?/{_REPO}/(?:resolve|raw)/{_REF}(?P<revision>[^/]+)/(?P<path>.+)",
 }
 _CHANGE = re.compile(rf"/api/models/{_REPO}/(commit|branch|tag)/")
 _CLOSED = (

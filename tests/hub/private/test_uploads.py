@@ -59,6 +59,16 @@ def test_unchanged_files_outlast_the_versions_that_brought_them(hub):
     assert files_of(hub, "acme/k", hub.at_bob) == {"weights.dat": weights, "step": b"4"}
 
 
+def test_a_released_upload_no_longer_waits(hub):
+    assert hub.post("/api/repos/create", {"name": "r", "organization": "acme"}).status == 200
+    assert json.loads(ask(hub.at_ann, "/api/models/acme/r/commits/main").body) == []
+    assert json.loads(ask(hub.at_ann, "/api/models/acme/r/refs").body)["branches"] == []
+    assert "x-hf-warning" in commit(hub, "acme/r", {A: b"a"}).headers
+    hub.ann.ok("publish", "acme/r@waiting", "--name", "acme/r")
+    assert "unfinished upload" not in hub.ann.ok("versions", "acme/r").err
+    assert ask(hub.at_ann, f"/acme/r/resolve/refs%2Fheads%2Fmain/{A}").body == b"a"
+
+
 def test_an_incomplete_model_and_a_half_rewritten_series_wait(hub):
     def waits(files):
         reply = commit(hub, "acme/s", files)
