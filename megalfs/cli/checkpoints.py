@@ -139,13 +139,19 @@ def pin_checkpoints(context: Context, targets: Sequence[str], *, is_pinned: bool
 
 
 def _is_directory_version(context: Context, target: str) -> bool:
-    """Whether a TARGET is `NAME@REV` of a directory."""
+    """Whether a TARGET is `NAME@REV` of a directory. Warns of that of a single file."""
     from megalfs.cli.version_lookup import version_meant
     from megalfs.engine.protocol.names import main_name
 
     if main_name(target) == target or ":" in target or target.startswith(("/", ".")):
         return False
-    return bool(version_meant(context, target)["kind"] == "tree")
+    if version_meant(context, target)["kind"] == "tree":
+        return True
+    shown = escape_for_terminal(target)
+    context.ui.warn(
+        f"{shown} is a single file, so no other machine stores it; publish a directory that holds it"
+    )
+    return False
 
 
 def _pin(context: Context, name: str, revision: str, pins: Sequence[str], *, is_pinned: bool) -> None:

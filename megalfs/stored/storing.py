@@ -58,6 +58,12 @@ async def prepare(node: PeerNode, name: str) -> None:
     _check_count(holders)
 
 
+def check_file_count(count: int) -> None:
+    """Raises UsageError if a version has too many files to be stored."""
+    if count >= FILES_MAX:
+        raise UsageError(f"a stored version has fewer than {FILES_MAX:,} files", hint="pack the small ones")
+
+
 def _check_count(holders: NameHolders, *, besides: str = "") -> None:
     ids = {save for each in holders.machines.values() for save in each.ids if save != besides}
     if len(ids - holders.removed) >= VERSIONS_MAX:
@@ -81,10 +87,7 @@ class Storing:
         Args:
             name: may be a channel or a label. The version then belongs to the book of its main name.
         """
-        if len(tree.entries) >= FILES_MAX:
-            raise UsageError(
-                f"a stored version has fewer than {FILES_MAX:,} files", hint="pack the small ones"
-            )
+        check_file_count(len(tree.entries))
         self._node, self._name, self._tree, self._listing = node, name, tree, tree.encode()
         self.oid = Oid(hashlib.sha256(self._listing).digest())
         self.copies, self.lacks_copies = 0, False

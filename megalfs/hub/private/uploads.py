@@ -42,7 +42,7 @@ from megalfs.hub.private.sessions import IDLE_S, UploadSession, UploadSessions
 from megalfs.hub.proxy.refusals import refusal
 from megalfs.stored.pinning import keep_labelled, store_version, tell_holders
 from megalfs.stored.saves import Saves
-from megalfs.stored.storing import prepare
+from megalfs.stored.storing import check_file_count, prepare
 
 CREATE_PATH = "/api/repos/create"
 BATCH_PATH = "/{owner}/{name}.git/info/lfs/objects/batch"  # here a client begins an upload by LFS
@@ -276,8 +276,12 @@ async def _unknown(_: web.Request) -> web.Response:
 async def _read_commit(request: web.Request, session: UploadSession) -> list[tuple[str, Change]]:
     """The lines of a commit. The files in them go to a session."""
     lines: list[tuple[str, Change]] = []
+    written = set[str]()
     async for text in _lines(Body.of_user(request)):
         key, line = commit_line(text)
+        if key in {"file", "lfsFile"}:
+            written.add(line.path)
+            check_file_count(len(written))
         if key == "file":
             oid = hashlib.sha256(line.content).hexdigest()
             await session.receive(oid, _once(line.content), LINE_BYTES_MAX)
