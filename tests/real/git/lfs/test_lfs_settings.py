@@ -328,7 +328,7 @@ FILES = [
 ]  # fmt: skip
 PATTERNS = [
     "a.bin", "/a.bin", "*.bin", "dir", "dir/", "/dir", "dir/*", "dir/**", "**/a.bin", "dir/**/a.bin", "**/deep/**",
-    "model-0000[12]*", "model-0000[!1]*", "model-0000[^12]-*", "x[[]1].bin", r"x\[1\].bin", "x[a-z,-.]y.bin", "deep",
+    "model-0000[12]*", "model-0000[!1]*", "model-0000[^12]-*", "x[[]1].bin", r"x\[1\].bin", "x[a-z+-.]y.bin", "deep",
     "[[:alpha:]].bin", "[[:digit:]a].bin", "[[:upper:]].bin", "?.bin", "d*/a.bin", "d**p", "a.bin, dir/deep", "*/deep",
     "sp ace.bin", "q\\?.bin", "nothing", "*", "**", "dir/deep/x[0-9].bin", "model-0000[1-2]-of-?.bin",
     "[^a].bin", "[[:lower:]].bin", "é*",
