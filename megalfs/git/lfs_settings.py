@@ -177,6 +177,14 @@ class LfsSettings:
         names = ("lfspushurl", "lfsurl") if is_push else ("lfsurl",)
         return next((url for name in names if (url := self.get(f"remote.{remote}.{name}"))), "")
 
+    def may_verify_locks(self, remote: str) -> bool:
+        """False if `is_verifying_locks` holds for no server. The agent then saves the imports that parse URLs."""
+        settings = [(key, value.lower()) for key in {**self.committed, **self.git} for value in self.all(key)]
+        if any(key.endswith(".locksverify") and is_true(value) for key, value in settings):
+            return True
+        text = f"{self.remote_url(remote, is_push=True)} {settings}".lower()
+        return any(host in text for host in LOCKING_HOSTS)
+
     def is_verifying_locks(self, url: str, *aliases: str) -> bool:
         """Whether a push to this LFS server must respect the locks of others. `aliases` are its other URLs."""
         general = self.get("lfs.locksverify")

@@ -138,6 +138,7 @@ class LfsService:
         for task in self._agents:
             task.cancel()
         await self.downloads.close()
+        await self._uploads.close()
         await self._remotes.close()
         await self._client.close()
         await asyncio.to_thread(self._trackers.save)

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from megalfs.git.agent.custom import CustomAgent
+    from megalfs.git.agent.push import Push
 
 
 FINISH_S_MAX = 5.0  # for the notes about a push, such as that no other machine has its objects
@@ -37,6 +38,7 @@ class Agent:
         self._repository = Repository()
         self._session = session_name()
         self._remote = ""
+        self._found_push: Push | None = None
         self._has_uploaded = False
         self._mode = 0o644  # the permissions of objects in this repository
         self._ready = ""  # the directory where the node puts prefetched objects
@@ -101,17 +103,22 @@ class Agent:
         found, settings = self._repository.look(), self._repository.settings()
         if lfs_settings.is_true(settings.get("lfs.allowincompletepush") or ""):
             return
-        from megalfs.git.agent.absent import placeholders
-        from megalfs.git.agent.push import Push
-
-        commits = Push.above(GIT_LFS_PID, git, self._remote).widest_range()
+        commits = self._push().widest_range()
         question = {"event": "absent", "session": self._session, "commits": commits}
         reply = next(self._line.ask(question | {name: found[name] for name in ("git_dir", "storage")}))
         if isinstance(sizes := reply.get("absent"), dict) and sizes:
+            from megalfs.git.agent.absent import placeholders
+
             mask = mask_of(settings.get("core.sharedrepository") or "")
             shown = placeholders(sizes, GIT_LFS_PID, lambda path: make_directory(path, mask))
             shown.__enter__()
             self._placeholders = shown
+
+    def _push(self) -> Push:
+        from megalfs.git.agent.push import Push
+
+        self._found_push = self._found_push or Push.above(GIT_LFS_PID, git, self._remote)
+        return self._found_push
 
     def _verify(self, flags: list[str]) -> None:
         """Accepts `init` only if the objects to prune exist elsewhere. git-lfs checks only that the agent starts.
@@ -239,9 +246,7 @@ class Agent:
 
             context["pruned"] = pruned_by(self._pruning)
         if self._has_uploaded and "locked" not in context:
-            from megalfs.git.agent.push import Push
-
-            push = Push.above(GIT_LFS_PID, git, self._remote)
+            push = self._push()
             refusal = push.refusal(self._repository.settings())
             more = {"ref": push.ref, "commits": push.commits(), "locked": {"": refusal} if refusal else {}}
             self._repository.context |= more

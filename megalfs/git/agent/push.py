@@ -9,10 +9,6 @@ A server that answers the check of locks with 404 or 501 has no locks, and the p
 the push. A 404 also stops it if the forge redirects the repository, as after a rename.
 """
 
-from pathlib import Path
-
-from megalfs.git.lfs import server_url
-
 TYPE_CHECKING = False  # `typing` costs 8 ms
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -151,11 +147,17 @@ class Push:
 
     def refusal(self, settings: LfsSettings) -> str:
         """A message that lists the pushed files locked by other users; empty if the push may proceed."""
+        if not settings.may_verify_locks(self._remote):
+            return ""
+        from pathlib import Path
+
+        from megalfs.git.lfs import server_url
+
         remote = settings.remote_url(self._remote, is_push=True)
         named = [settings.server(is_push=True), settings.remote_server(self._remote, is_push=True)]
         usual = server_url.server_of(remote, Path.cwd())  # a directory or a p2p:// remote has no locks
         servers = [*filter(None, named)] or ([usual] if usual.startswith("http") else [])
-        if not any(settings.is_verifying_locks(each, *_aliases(each, remote)) for each in servers):
+        if not any(settings.is_verifying_locks(each, *server_url.aliases(each, remote)) for each in servers):
             return ""
         # With --json, git-lfs would hide that the server did not answer.
         command: tuple[str, ...] = ("lfs", "locks", "--verify", f"--remote={self._remote}")
@@ -209,12 +211,6 @@ def _configured(git: Git, remote: str, *, is_mirror: bool) -> list[str]:
     if is_mirror or git("config", "--bool", f"remote.{remote}.mirror") == "true\n":
         return ["refs/*"]
     return [":"] if git("config", "push.default") == "matching\n" else []
-
-
-def _aliases(server: str, remote: str) -> list[str]:
-    """The other URLs of a server. git-lfs reads the settings of an ssh server under its https URL."""
-    urls = (server, server_url.as_reached(server, remote))
-    return [server_url.server_of(url, Path()) if url.startswith("ssh:") else url for url in urls]
 
 
 def _given(words: Sequence[str]) -> list[str]:

@@ -108,6 +108,12 @@ def as_reached(server: str, remote: str) -> str:
     return server_beside(server, remote) if is_server_of(server, remote) else server
 
 
+def aliases(server: str, remote: str) -> list[str]:
+    """The other URLs of a server. git-lfs reads the settings of an ssh server under its https URL."""
+    urls = (server, as_reached(server, remote))
+    return [server_of(url, Path()) if url.startswith("ssh:") else url for url in urls]
+
+
 def is_server_of(server: str, remote: str) -> bool:
     """Whether an LFS server is that of a git remote on a forge."""
     own = server_beside(server, remote)

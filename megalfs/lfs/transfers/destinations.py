@@ -8,7 +8,7 @@ upstream    the server that a fork names, since plain git-lfs reads there; only 
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -39,18 +39,24 @@ if TYPE_CHECKING:
 _SWARM_HINT = "to stop using that server: megalfs lfs init-repo --tracker URL --force"
 
 
-class Parcel(Struct, frozen=True):
+class Parcel(Struct):
     """One object of a push.
 
     Attributes:
-        stored: done when the node has hashed the file. Only a plain PUT can start earlier.
+        store: imports the object, which checks its SHA-256. A plain PUT needs no import, since it checks that itself.
         reached: called with the number of bytes that a destination has.
     """
 
     transfer: Transfer
     path: Path
-    stored: asyncio.Task[None]
+    store: Callable[[], Coroutine[None, None, None]]
     reached: Callable[[int], None]
+    storing: asyncio.Task[None] | None = None
+
+    def stored(self) -> asyncio.Task[None]:
+        """Starts the import, unless it has begun."""
+        self.storing = self.storing or asyncio.create_task(self.store())
+        return self.storing
 
 
 class Destinations:
@@ -96,7 +102,7 @@ class Destinations:
         """Returns whether another machine has the object now. Raises MegalfsError if the push must fail."""
         transfer, path = parcel.transfer, parcel.path
         if self.has_home or not transfer.remote_url(is_push=True).startswith(("http", "ssh", "git@")):
-            await parcel.stored
+            await parcel.stored()
         await self._to_homes(parcel)
         is_at_node = await self._remotes.push(
             transfer.remote_url(is_push=True), transfer.oid, transfer.size, path
@@ -206,8 +212,9 @@ class Destinations:
             await self._deliver(upload, parcel)
 
     async def _deliver(self, upload: UploadTarget, parcel: Parcel) -> None:
+        if upload.is_node or upload.custom is not None:
+            await parcel.stored()
         if upload.is_node:
-            await parcel.stored
             await self._is_forge_public(parcel.transfer, has_it=False)  # the node pulls only what it may read
         delivery = Delivery(
             self._node.store,

@@ -1,8 +1,14 @@
-"""Objects that git-lfs pushes: the node stores them, announces them, and sends them to the repository's servers."""
+"""Objects that git-lfs pushes: the node stores them, announces them, and sends them to the repository's servers.
+
+The user waits for the servers, and not for the swarm. So a large object that a server has accepted is imported only
+when the push has ended. A node that is killed before that does not serve it.
+"""
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -10,10 +16,12 @@ from msgspec import Struct, field
 
 from megalfs import on_disk
 from megalfs.engine.formats.ids import Oid
+from megalfs.engine.net.tasks import Tasks
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.publish.ingest import GROUP_FILES
+from megalfs.engine.store.blob_access import given
 from megalfs.engine.store.readers_text import readers_text
-from megalfs.engine.store.reasons import EVERYONE, common
+from megalfs.engine.store.reasons import EVERYONE, File, Reasons, audience, common
 from megalfs.errors import (
     MegalfsError,
     NotFoundError,
@@ -42,6 +50,15 @@ log = logging.getLogger(__name__)
 
 ORACLES = 32
 LOCKS = 64
+CLOSE_S_MAX = 5.0
+
+
+class _Import(Struct, frozen=True):
+    """An object of git-lfs that the node is to serve."""
+
+    transfer: Transfer
+    path: Path
+    reasons: Reasons
 
 
 class _Push(Struct):
@@ -58,6 +75,7 @@ class _Push(Struct):
     unstored: dict[Oid, None] | None = None  # the small objects of the pushed commits that no group has taken
     stored: set[Oid] = field(default_factory=set)  # imported in a group
     sent: set[Oid] = field(default_factory=set)
+    later: dict[Oid, _Import] = field(default_factory=dict)  # a server has these, so they wait for the end
     storing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -104,9 +122,17 @@ class LfsUploads:
         self._objects = objects
         self._sessions: dict[str, _Push] = {}
         self._locks = [asyncio.Lock() for _ in range(LOCKS)]  # two agents may push the same object
+        self._importing = Tasks()
+
+    async def close(self) -> None:
+        """Gives the imports of ended pushes a moment, and stops them."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S_MAX):
+                await self._importing.join()
+        await self._importing.close()
 
     async def run(self, transfer: Transfer) -> AsyncGenerator[dict[str, object]]:
-        """Yields progress, then `{"done": true}` once the node holds the object and has announced it.
+        """Yields progress, then `{"done": true}` once a server or this node holds the object.
 
         Raises:
             MegalfsError: the object could not be read, or its home did not accept it.
@@ -135,6 +161,7 @@ class LfsUploads:
         """Ends a push. The first call returns notes for the user."""
         if (push := self._sessions.pop(session, None)) is None:
             return []
+        self._importing.start(self._import_later(push))
         files, size = self._small.unasked(session)
         push.sent |= self._small.seen(session)
         await push.destinations.close()
@@ -169,7 +196,12 @@ class LfsUploads:
         """Says who can read the pushed objects at this node. Blocks."""
         access, own = self._node.store.access, str(self._node.key.public)
         lists = access.lists(frozenset(map(str, self._node.settings.allow_keys)))
-        if not (found := access.audiences(push.sent, lists)):
+        found = access.audiences(push.sent, lists)
+        for oid in push.later.keys() - found.keys():
+            path = str(self._objects.directory / str(oid))
+            [reasons] = given(push.later[oid].reasons)(access, [(path, oid)])
+            found[oid] = audience([File(path, reasons)], lists)
+        if not found:
             return []
         private = [keys for keys in found.values() if keys is not EVERYONE]
         which = f"{len(private)} of these" if 0 < len(private) < len(found) else "these"
@@ -197,15 +229,9 @@ class LfsUploads:
                 )
             push.files += 1
             return
-        stored = asyncio.create_task(self._store(push, transfer, path, reached))
-        try:
-            is_sent = await push.destinations.send(Parcel(transfer, path, stored, reached.deliver))
-            await stored
-        except MegalfsError:
-            await stored  # a damaged file explains a refusal best
-            raise
-        finally:
-            stored.cancel()
+        is_sent = await self._send(
+            push, Parcel(transfer, path, partial(self._store, push, transfer, path, reached), reached.deliver)
+        )
         if not (is_sent or push.destinations.servers or transfer.locked) and transfer.size <= BULK_BYTES_MAX:
             self._small.pushed(transfer, push.remotes, push.destinations.to_directory)
         push.is_sent &= is_sent
@@ -215,15 +241,49 @@ class LfsUploads:
             push.alone_bytes += transfer.size
         push.files += 1
 
+    async def _send(self, push: _Push, parcel: Parcel) -> bool:
+        """Sends and imports an object. Returns whether another machine has it."""
+        transfer = parcel.transfer
+        is_small = transfer.size <= BULK_BYTES_MAX
+        if is_small or not await asyncio.to_thread(self._node.store.index.unknown, [transfer.oid]):
+            parcel.stored()
+        try:
+            is_sent = await push.destinations.send(parcel)
+            if is_sent and parcel.storing is None:
+                reasons = await self._remotes.reasons_for(transfer, [transfer.oid])
+                push.later[transfer.oid] = _Import(transfer, parcel.path, reasons)
+            else:
+                await parcel.stored()
+        except MegalfsError:
+            await parcel.stored()  # a damaged file explains a refusal best
+            raise
+        finally:
+            if parcel.storing is not None:
+                parcel.storing.cancel()
+        return is_sent
+
     async def _store(self, push: _Push, transfer: Transfer, path: Path, reached: _Reached) -> None:
         if push.destinations.servers and not transfer.locked and transfer.size <= BULK_BYTES_MAX:
             await self._store_group(push, transfer)
             if transfer.oid in push.stored:
                 return
         reasons = await self._remotes.reasons_for(transfer, [transfer.oid])
-        async with self._locks[transfer.oid.raw[0] % LOCKS]:
-            await self._intake.take_in(path, transfer.oid, reasons, size=transfer.size, progress=reached.hash)
-        self._trackers.holds(transfer, push.remotes)
+        await self._import(push, _Import(transfer, path, reasons), reached.hash)
+
+    async def _import(
+        self, push: _Push, wanted: _Import, progress: Callable[[int], None] | None = None
+    ) -> None:
+        oid, size = wanted.transfer.oid, wanted.transfer.size
+        async with self._locks[oid.raw[0] % LOCKS]:
+            await self._intake.take_in(wanted.path, oid, wanted.reasons, size=size, progress=progress)
+        self._trackers.holds(wanted.transfer, push.remotes)
+
+    async def _import_later(self, push: _Push) -> None:
+        for wanted in push.later.values():
+            try:
+                await self._import(push, wanted)
+            except (MegalfsError, OSError) as error:  # the clone may be gone, and the server has the object
+                log.info("%s is not served: %s", wanted.transfer.oid, error)
 
     async def _store_group(self, push: _Push, transfer: Transfer) -> None:
         """Imports the next small objects of the push with this one, so that the index syncs once for all.

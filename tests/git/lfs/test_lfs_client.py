@@ -16,13 +16,21 @@ from random import Random
 from typing import ClassVar, NamedTuple
 
 import pytest
+from helpers_lfs import oid_of
 from nodes import read_from, until
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net import reach
 from megalfs.engine.net.web.webseed import Origin
 from megalfs.engine.pull.patterns import Filter
-from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, OriginRefusedError, TemporaryError
+from megalfs.errors import (
+    IntegrityError,
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    OriginRefusedError,
+    TemporaryError,
+)
 from megalfs.git.agent.absent import placeholders
 from megalfs.git.agent.login import log_in
 from megalfs.git.agent.push import Push
@@ -31,8 +39,8 @@ from megalfs.git.lfs.client.client import LfsClient
 from megalfs.git.lfs.git_user import GIT_USER, GitUser
 from megalfs.git.lfs_settings import LfsSettings
 
-OID = "cd" * 32
 CONTENT = Random(3).randbytes(700_000)
+OID = oid_of(CONTENT)
 
 
 class Reply(NamedTuple):
@@ -151,6 +159,16 @@ def test_uploads_to_gitlab_use_chunked_encoding(url: str, tmp_path: Path, name: 
     put = Scripted.asked[-1]
     assert (put.method, put.path, put.body) == ("PUT", "/put", CONTENT)
     assert put.headers["authorization"] == "Basic eDp5"
+
+
+def test_a_server_never_gets_a_whole_damaged_object(url: str, tmp_path: Path) -> None:
+    """A bucket behind a signed link stores any bytes."""
+    Scripted.answer = lambda asked: batch(upload={"href": f"{url}/put"})
+    push = pushing(url, tmp_path / "a")
+    (tmp_path / "a").write_bytes(CONTENT[::-1])
+    with pytest.raises(IntegrityError, match="wrong SHA-256"):
+        with_client(push)
+    assert all(len(each.body) < len(CONTENT) for each in Scripted.asked)
 
 
 def test_each_action_has_its_own_headers(url: str, tmp_path: Path) -> None:

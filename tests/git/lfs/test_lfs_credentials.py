@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from certificates import write_certificate
+from helpers_lfs import oid_of
 
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net import reach
@@ -78,7 +79,7 @@ def test_a_token_with_more_rights_is_used_in_the_next_run() -> None:
 
 
 def test_an_upload_link_that_expires_with_400_is_renewed(tmp_path: Path) -> None:
-    oid, links, path = Oid.parse("cd" * 32), ["/expired", "/fresh"], tmp_path / "object"
+    oid, links, path = Oid.parse(oid_of(b"abc")), ["/expired", "/fresh"], tmp_path / "object"
     path.write_bytes(b"abc")
 
     async def answer(request: web.Request) -> web.Response:

@@ -24,6 +24,7 @@ from megalfs.engine.net import reach
 from megalfs.engine.net.retries import Patience, Retries
 from megalfs.engine.net.web.routes import LinkHeaders
 from megalfs.errors import (
+    IntegrityError,
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
@@ -247,7 +248,7 @@ class LfsClient:
         for number in range(LINKS_MAX):
             try:
                 if (custom := upload.custom) is None:
-                    await self._put(upload.put, size, path, reached)
+                    await self._put(upload.put, oid, size, path, reached)
                 elif custom.has_expired:
                     raise BadRequestError(f"the link to upload {oid} has expired")
                 else:
@@ -265,7 +266,9 @@ class LfsClient:
         if upload.verify is not None:
             await self._verify(upload.verify, oid, size)
 
-    async def _put(self, action: Action, size: int, path: Path, reached: Callable[[int], None]) -> None:
+    async def _put(
+        self, action: Action, oid: Oid, size: int, path: Path, reached: Callable[[int], None]
+    ) -> None:
         """Sends the PUT. GitLab needs chunked encoding, other servers need a length, and both together fail."""
         headers = merged({"Content-Type": "application/octet-stream"}, action.headers)
         given = {name.lower(): name for name in headers}
@@ -277,7 +280,7 @@ class LfsClient:
         async def send() -> None:
             with ExitStack() as files:
                 to = replace(action, headers=headers)
-                await self._send("upload", "PUT", to, partial(blocks_of, path, reached, files))
+                await self._send("upload", "PUT", to, partial(_blocks_of, path, oid, reached, files))
 
         await Retries(OF_UPLOADS, is_passing=lambda error: isinstance(error, SilentError)).run_async(send)
 
@@ -424,18 +427,31 @@ def _batch_url(endpoint: str) -> str:
     return f"{endpoint.rstrip('/')}/objects/batch"
 
 
-async def blocks_of(path: Path, reached: Callable[[int], None], files: ExitStack) -> AsyncIterator[bytes]:
-    """Yields the blocks of a file, and reports the bytes read so far to `reached`.
+async def _blocks_of(
+    path: Path, oid: Oid, reached: Callable[[int], None], files: ExitStack
+) -> AsyncIterator[bytes]:
+    """Yields the blocks of an object, and reports the bytes read so far to `reached`.
 
     Args:
         files: owns the open file. A request that ends early leaves this generator unfinished.
+
+    Raises:
+        IntegrityError: in place of the last block, since not every server checks what it stores.
     """
-    count = 0
-    with files.enter_context(path.open("rb")) as file:
-        is_short = os.fstat(file.fileno()).st_size <= INLINE_BYTES_MAX
-        while block := file.read() if is_short else await asyncio.to_thread(file.read, BLOCK_BYTES):
-            yield block
+    count, hasher = 0, hashlib.sha256()
+    with files.enter_context(path.open("rb", buffering=0)) as file:
+        size = os.fstat(file.fileno()).st_size
+
+        def read() -> bytes:
+            hasher.update(block := file.read(min(BLOCK_BYTES, size - count)))
+            return block
+
+        while count < size:
+            block = read() if size <= INLINE_BYTES_MAX else await asyncio.to_thread(read)
             count += len(block)
+            if not block or (count == size and hasher.digest() != oid.raw):
+                raise IntegrityError(f"{str(path)!r} has the wrong SHA-256", hint="git lfs fsck")
+            yield block
             reached(count)
 
 

@@ -24,6 +24,7 @@ from megalfs.engine.net.retries import Patience, Retries
 from megalfs.engine.net.web.http import USER_AGENT, follow, retry_after_s, shown_url
 from megalfs.engine.net.web.proxy import Proxy
 from megalfs.errors import (
+    IntegrityError,
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
@@ -204,6 +205,8 @@ class Requests:
                     raise _refusal(url, response, await _whole(response))
                 yield response
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            if isinstance(error.__cause__, IntegrityError):  # aiohttp wraps the error of a body
+                raise error.__cause__ from None
             if (refused := refusal(_host(url)[1].rpartition("@")[2], error)) is not None:
                 raise refused from error
             raise SilentError(
@@ -213,13 +216,13 @@ class Requests:
 
 async def _watched(
     blocks: AsyncIterator[bytes], deadline: asyncio.Timeout, patience_s: float
-) -> AsyncIterator[bytes]:
+) -> AsyncIterator[memoryview]:
     """Moves the deadline with each part of a body. aiohttp has no limit for a server that stops reading."""
     async for block in blocks:
         for start in range(0, len(block), WRITE_BYTES):
             with suppress(RuntimeError):  # the server answered before the end of the body
                 deadline.reschedule(asyncio.get_running_loop().time() + patience_s)
-            yield block[start : start + WRITE_BYTES]
+            yield memoryview(block)[start : start + WRITE_BYTES]
 
 
 def sendable(url: str) -> str:
