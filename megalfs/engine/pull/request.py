@@ -31,15 +31,18 @@ class Located(Struct, frozen=True):
 
     Attributes:
         late: the answers of overdue servers. They are empty if a server fails.
+        is_absent: a server has answered that it lacks the blob.
     """
 
     origins: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     manifests: tuple[Manifest, ...] = ()
     late: tuple[Task[Located], ...] = ()
+    is_absent: bool = False
 
     def __or__(self, other: Located) -> Located:
         origins = {**self.origins, **other.origins}
-        return Located(origins, self.manifests + other.manifests, self.late + other.late)
+        is_absent = self.is_absent or other.is_absent
+        return Located(origins, self.manifests + other.manifests, self.late + other.late, is_absent)
 
 
 class PulledFile(Struct, frozen=True):

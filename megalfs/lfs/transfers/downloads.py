@@ -281,7 +281,8 @@ class Downloads:
             sources=sources,
             located=located,
             uses_lan=uses_lan,
-            wait_answered_s=WAIT_ANSWERED_S,
+            # A push ends only when the server has its objects, so no node is still announcing one that it lacks.
+            wait_answered_s=0.0 if located.is_absent else WAIT_ANSWERED_S,
             syncs=transfer.size < LATE_BYTES_MIN,
             wait_peers_s=self._wait_peers_s(transfer, is_alone=remotes.is_empty and not uses_lan),
         )

@@ -17,6 +17,7 @@ from megalfs.engine.net.web.s3 import Bucket
 from megalfs.engine.pull.request import Located
 from megalfs.engine.swarm.dialler import PATIENCE_S
 from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.git.lfs.client.requests import NoServerError
 from megalfs.syntax.urls import S3_SCHEME
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ def located_by(action: Action | None) -> Located:
 
 
 async def ask_server(client: LfsClient, server: str, oid: Oid, size: int, trouble: Trouble) -> Located:
-    """The location of an object; empty if the server lacks it or fails. `trouble` gets the line of a failure."""
+    """The location of an object, if the server has it. `trouble` gets the line of a failure."""
     try:
         if server.startswith(S3_SCHEME):
             url, manifest = await in_daemon_thread(Bucket(server).find, oid, size)
@@ -52,7 +53,7 @@ async def ask_server(client: LfsClient, server: str, oid: Oid, size: int, troubl
         log.info("%s: %s", server, error)
         if not isinstance(error, NotFoundError):
             trouble(error.line)
-        return Located()
+        return Located(is_absent=isinstance(error, NotFoundError) and not isinstance(error, NoServerError))
     return Located({found.href: found.headers})
 
 
