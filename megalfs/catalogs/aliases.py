@@ -44,6 +44,9 @@ REFUSAL_S_MAX = 1.0  # a tracker that fails sooner is down. One that fails later
 PAUSE_S_MAX = 20.0
 _READS_LOG, _ALIASES_LOG = "reads-1.log", "aliases-1.log"
 
+type Reads = Callable[[bytes], Oid | None]
+"""The oid that this root has computed itself for a foreign id."""
+
 
 class AliasLogs:
     """The files that this root has read itself, and the reports of members. A lost entry costs a second copy."""
@@ -51,10 +54,15 @@ class AliasLogs:
     def __init__(self, root: Root) -> None:
         self._reads, self._reports = key_log(root.host, _READS_LOG), key_log(root.host, _ALIASES_LOG)
 
-    def own(self, foreign_id: bytes) -> Oid | None:
-        """The oid that this root has computed itself."""
-        word = self._reads.read().get(foreign_id.hex(), "")
-        return Oid(bytes.fromhex(word)) if len(word) == 64 else None
+    def reads(self) -> Reads:
+        """Looks at the log once, for many files."""
+        words = self._reads.read()
+
+        def own(foreign_id: bytes) -> Oid | None:
+            word = words.get(foreign_id.hex(), "")
+            return Oid(bytes.fromhex(word)) if len(word) == 64 else None
+
+        return own
 
     def put_own(self, reads: Iterable[tuple[bytes, Oid]]) -> None:
         """Notes the results of reads."""
@@ -74,7 +82,7 @@ class AliasLogs:
         """As `leases.Aliases.get`."""
         if len(word := self._reports.read().get(foreign_id.hex(), "")) == 128:
             return bytes.fromhex(word[:64])
-        return None if (own := self.own(foreign_id)) is None else own.raw
+        return None if (own := self.reads()(foreign_id)) is None else own.raw
 
     def report(self, foreign_id: bytes, oid: bytes, key: bytes) -> None:
         """As `leases.Aliases.report`."""

@@ -4,8 +4,10 @@ import asyncio
 import logging
 import math
 import os
+import stat
 from contextlib import closing, suppress
 from itertools import chain
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.catalogs.core.listing import QUIET_S
@@ -37,7 +39,6 @@ from megalfs.errors import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
 
     from megalfs.catalogs.catalog import User
     from megalfs.catalogs.core.addresses import Address
@@ -276,11 +277,16 @@ class CatalogPull(CatalogStage):
     def _refuse_early(self, listing: Listing, place: Path) -> None:
         """Finds a user's file that cannot be the listed one. The engine checks all paths, but after the download."""
         for entry in listing.entries if os.path.lexists(place) else ():
-            target = place if listing.is_file else place / entry.path
-            if os.path.isfile(target) and not os.path.islink(target):  # noqa: PTH113, PTH114 - never raise
-                stamp = stamp_of(target)
-                if stamp and entry.size not in {None, stamp.size} and not self._originals.may_replace(target):
-                    raise in_the_way(target)
+            name = (
+                str(place) if listing.is_file else f"{place}/{entry.path}"
+            )  # a Path costs more than the call
+            try:
+                found = os.lstat(name)
+            except OSError:
+                continue
+            is_other = stat.S_ISREG(found.st_mode) and entry.size not in {None, found.st_size}
+            if is_other and not self._originals.may_replace(target := Path(name)):
+                raise in_the_way(target)
 
     def _remove_outdated(self, listing: Listing, place: Path) -> None:
         """Makes room for the staged files: removes the pulled ones that they will replace. Blocks."""

@@ -1,5 +1,6 @@
 """Reads the short files of a data set by `engine/net/web/short_gets.py`. A `Reader` takes those that it leaves out."""
 
+import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -34,6 +35,9 @@ class ShortReads:
         self.is_used = is_used
         self._link = link
         self._connections = ShortConnections()
+        self._signing = (
+            asyncio.Lock()
+        )  # many threads would only take turns at Python's lock, and starve the loop
 
     def close(self) -> None:
         """Closes the connections."""
@@ -46,7 +50,8 @@ class ShortReads:
         if not (self.is_used and short):
             return contents
         try:
-            requests = await in_daemon_thread(lambda: list(map(self._request, short)))
+            async with self._signing:
+                requests = await in_daemon_thread(lambda: list(map(self._request, short)))
             for entry, request in zip(short, requests, strict=True):
                 if not self.is_used:
                     break

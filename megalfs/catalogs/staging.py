@@ -35,7 +35,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs import on_disk
-from megalfs.catalogs.aliases import AliasLogs, Asking, service_of
+from megalfs.catalogs.aliases import AliasLogs, Asking, Reads, service_of
 from megalfs.catalogs.core.listing import foreign_id as id_of
 from megalfs.catalogs.early import EarlyCopy
 from megalfs.catalogs.first_answer import FirstAnswer
@@ -44,7 +44,7 @@ from megalfs.catalogs.short_reads import ShortReads
 from megalfs.engine.chunk.tree import TreeEntry
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.paths import real_path
-from megalfs.engine.disk.stamp import stamp_of
+from megalfs.engine.disk.stamp import Stamp, stamp_of
 from megalfs.engine.disk.takeover import STAGED_SUFFIX, is_own_file
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.net.retries import LONG, NONE
@@ -60,8 +60,8 @@ from megalfs.engine.pull.blob.sources import BlobSources
 from megalfs.engine.pull.request import Located, PullRequest
 from megalfs.engine.pull.small.batch import Batch, Group, Stored
 from megalfs.engine.store.blob_access import given
-from megalfs.engine.store.index import Place
 from megalfs.engine.store.reasons import CLUSTER, NO_SHARE
+from megalfs.engine.store.state import FileState
 from megalfs.engine.writing.partial import register_directory
 from megalfs.engine.writing.write_group import NewFile
 from megalfs.errors import (
@@ -97,7 +97,6 @@ DATA_SET_FILES_MIN, SHORT_AT_ONCE = 256, 48  # with fewer files, the connections
 FILES_AT_ONCE = 4
 RUN_FILES_MAX, RUN_BYTES_MAX = 16, 1 << 20  # one thread reads so many small files in a row
 EARLY_BYTES_MIN = 32 << 20
-PLACES_MAX = 64  # of one blob; a data set may have thousands of equal files
 LEASE_BEAT_S = 1.0
 HEAD_START_S = 10.0  # a shorter file leaves its source once, however slowly the members meet
 MEMBERS_S, STALL_S = (
@@ -142,22 +141,25 @@ class Shelf(Struct, frozen=True):
 def remove_staged(store: Store, paths: Sequence[Path]) -> None:
     """Removes staged files, and forgets the blobs that have no other file. Blocks."""
     for batch in batched(paths, GROUP_FILES, strict=False):
-        with suppress(MegalfsError, OSError), store.index.change():
-            for path in batch:
-                _remove(store, path)
+        with suppress(MegalfsError, OSError), store.index.writing():
+            _remove(store, batch)
 
 
-def _remove(store: Store, path: Path) -> None:
-    before, known = stamp_of(path), store.index.place_at(path)
-    path.unlink(missing_ok=True)
-    if known is None:
-        return
-    store.records.drop_place(oid := known[0], path)
-    if not (others := list(islice(store.index.each_place(oid), PLACES_MAX))):
-        store.records.forget(oid)
-    for place in others:  # its hard link has a new ctime now, and would be hashed again
-        if place.stamp == before and (now := stamp_of(place.path)) and place.stamp.is_untouched(now):
-            store.records.add_place(Place(place.path, now, place.reasons), oid)
+def _remove(store: Store, paths: Sequence[Path]) -> None:
+    before = set(map(stamp_of, paths))
+    for path in paths:
+        path.unlink(missing_ok=True)
+    oids = store.index.drop_places(list(map(os.fsencode, paths)))
+    moves = []
+    for raw, _, path, *fields, doubt in store.index.files(oids):
+        if path is None:
+            store.records.forget(Oid(raw))
+        elif not doubt and (stamp := Stamp(*fields)) in before:
+            # This hard link has a new ctime now, and would be hashed again.
+            with suppress(OSError):
+                if stamp.is_untouched(now := Stamp.of(os.lstat(path))):
+                    moves.append((path, path, now))
+    store.index.move_places(moves)
 
 
 class _Sample(Struct, frozen=True):
@@ -258,9 +260,12 @@ class Staging:
 
     def presumed(self, entry: Entry) -> Oid | None:
         """The oid of an entry, as far as this machine knows it. Blocks."""
+        return self._presumed(entry, self._logs.reads())
+
+    def _presumed(self, entry: Entry, reads: Reads) -> Oid | None:
         if entry.oid is not None or entry.foreign_id is None:
             return entry.oid
-        own = self._logs.own(entry.foreign_id)
+        own = reads(entry.foreign_id)
         return own or (self._logs.heard(entry.foreign_id) if self._node.settings.aliases else None)
 
     def held(self, listing: Listing) -> list[TreeEntry]:
@@ -342,12 +347,19 @@ class Staging:
 
     def _examine(self, listing: Listing) -> list[_File]:
         """Takes the samples, and finds the files that this disk has. It writes nothing. Blocks."""
-        files = [_File(entry, self.presumed(entry)) for entry in listing.entries]
+        reads = self._logs.reads()
+        files = [_File(entry, self._presumed(entry, reads)) for entry in listing.entries]
         listed = [each for each in files if each.entry.path not in listing.contents]
         listed = [
             each for each in listed if each.entry.size != 0 and (each.entry.oid or each.entry.foreign_id)
         ]
-        checked = [each for each in listed if each.oid and self._was_checked(each) and self._holds(each.oid)]
+        checked = [each for each in listed if self._was_checked(each, reads)]
+        states = self._node.store.states(each.oid for each in checked if each.oid)
+        checked = [
+            each
+            for each in checked
+            if each.oid and (states.get(each.oid) is FileState.WHOLE or self._holds(each.oid))
+        ]
         if checked:
             self._check(one := secrets.choice(checked))
             for file in checked if one.is_here else ():
@@ -384,12 +396,12 @@ class Staging:
             "checked", entry.foreign_id.hex() if entry.foreign_id else self._link(entry)[0], entry.size or 0
         )
 
-    def _was_checked(self, file: _File) -> bool:
-        entry, own = file.entry, self._logs.own
+    def _was_checked(self, file: _File, reads: Reads) -> bool:
+        entry = file.entry
         if file.oid is None or entry.size is None:
             return False
-        is_own = entry.foreign_id is not None and own(entry.foreign_id) == file.oid
-        return is_own or own(self._check_id(entry)) == file.oid
+        is_own = entry.foreign_id is not None and reads(entry.foreign_id) == file.oid
+        return is_own or reads(self._check_id(entry)) == file.oid
 
     def _note_checked(self, files: Iterable[_File]) -> None:
         """Notes the files that have passed a sample, or whose listed oid the source has sent. Blocks."""

@@ -37,7 +37,7 @@ from megalfs.engine.store.holdings import is_published_here
 from megalfs.engine.store.index import Place
 from megalfs.engine.store.path_marks import is_found, note_creating, note_found, note_writing
 from megalfs.engine.store.reasons import EVERYONE, NO_SHARE, Reasons
-from megalfs.engine.writing.link_file import has_modes, is_own_link, link_file
+from megalfs.engine.writing.link_file import has_modes, has_one_name, is_own_link, link_file
 from megalfs.errors import IntegrityError, MegalfsError, NotFoundError, PolicyError, StoreError
 
 if TYPE_CHECKING:
@@ -76,6 +76,7 @@ class FromDisk:
         self._in_root = f"{store.root.path}/", f"{real_path(store.root.path)}/"  # prefixes of paths
         self._has_modes: dict[int, bool] = {}  # by device
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
+        self._noted: set[Path] = set()  # the targets that `prepare_missing` has noted for `settle`
 
     def wanted_reasons(self, wanted: Wanted) -> Reasons:
         """The reasons of a file whose blob is new here, before the lists of its senders."""
@@ -110,28 +111,31 @@ class FromDisk:
                         job.done(stamp.size)
 
     def prepare_missing(self, jobs: Sequence[Job]) -> list[Job]:
-        """Notes that the absent targets of unknown blobs will be written. Returns the other jobs, which need `settle`.
+        """Notes that the absent targets will be written. Returns the jobs that need `settle`, since this disk may help.
 
         This lists each directory only once.
         """
         store, models = self._store, self._foreign.found
         names_in = cache(_names_in)
-        places = {job: str(job.target).rpartition("/")[::2] for job in jobs}
-        may_be_here = {
-            job.wanted.oid
-            for job, (directory, name) in places.items()
-            if job.found or job.refusal or (listed := names_in(directory)) is None or name.lower() in listed
-        }
+        absent: dict[Job, tuple[str, str]] = {}
+        for job in jobs:
+            directory, _, name = str(job.target).rpartition("/")
+            if not (
+                job.found or job.refusal or (listed := names_in(directory)) is None or name.lower() in listed
+            ):
+                absent[job] = directory, name
+        note_creating(store.root, absent.values())
+        self._originals.pulled.expect([(job.target, job.wanted.oid) for job in absent], are_absent=True)
+        may_be_here = {job.wanted.oid for job in jobs if job not in absent}
         unknown = store.index.unknown(job.wanted.oid for job in jobs if job.wanted.oid not in may_be_here)
         if unknown and models is not None:
             unknown -= models.among(unknown)
-        lacking = {job: place for job, place in places.items() if job.wanted.oid in unknown}
-        note_creating(store.root, lacking.values())
-        self._originals.pulled.expect([(job.target, job.wanted.oid) for job in lacking], are_absent=True)
-        for job in lacking:
-            if job.on_write is not None:
+        for job in absent:
+            if job.wanted.oid not in unknown:
+                self._noted.add(job.target)
+            elif job.on_write is not None:
                 job.on_write()
-        return [job for job in jobs if job not in lacking]
+        return [job for job in jobs if job.wanted.oid not in unknown]
 
     def settle(self, job: Job, group: LocalGroup | None = None) -> bool:
         """Tries to finish a job without the network. Returns True if it is done or has failed."""
@@ -197,7 +201,8 @@ class FromDisk:
         """As `_is_here`, for a target that is absent or a regular file."""
         target = job.target
         if not check_target(target):
-            self._note_writing(job)
+            self._note_writing(job, is_noted=target in self._noted)
+            self._noted.discard(target)
             try:
                 return self._link_from_disk(job, group, stands=False)
             except PolicyError:
@@ -224,9 +229,10 @@ class FromDisk:
             target.unlink()  # the file was edited through its other hard link, which keeps the edit
         return self._fill(job, group)
 
-    def _note_writing(self, job: Job) -> None:
-        note_writing(self._store.root, job.target)
-        self._originals.pulled.expect([(job.target, job.wanted.oid)])
+    def _note_writing(self, job: Job, *, is_noted: bool = False) -> None:
+        if not is_noted:
+            note_writing(self._store.root, job.target)
+            self._originals.pulled.expect([(job.target, job.wanted.oid)])
         if job.on_write is not None:
             job.on_write()
 
@@ -280,7 +286,7 @@ class FromDisk:
         if mode == "sym" and _is_in_own_tree(job, source):
             mode = "auto"
         if source.name.endswith(STAGED_SUFFIX):  # it is about to be removed, so one target may have its inode
-            mode, is_ours = "auto", is_ours or _has_one_name(source)
+            mode, is_ours = "auto", is_ours or has_one_name(source)
         if _needs_own_mode(job, source):
             mode = "copy"
         if group is not None:
@@ -458,12 +464,6 @@ def _check_size(job: Job, size: int) -> None:
     if job.tree is not None and job.wanted.size != size:
         shown = escape_for_terminal(job.wanted.in_tree)
         raise IntegrityError(f"the tree says that '{shown}' has {job.wanted.size} bytes, but it has {size}")
-
-
-def _has_one_name(path: Path) -> bool:
-    with suppress(OSError):
-        return path.stat().st_nlink == 1
-    return False
 
 
 def _names_in(directory: str) -> set[str] | None:

@@ -181,9 +181,9 @@ class Store:
                 self._good_paths.clear()
             self._good_paths[oid] = path
 
-    def states(self) -> dict[Oid, FileState]:
-        """The state of every blob. Checking takes about 10 microseconds per file."""
-        files = self.index.files()
+    def states(self, oids: Iterable[Oid] | None = None) -> dict[Oid, FileState]:
+        """The state of every blob, or of the known ones among `oids`. Checking takes about 10 microseconds per file."""
+        files = self.index.files(oids)
         return watched(lambda: best_states(files, may_wait=False))
 
     def trees(self) -> list[Oid]:

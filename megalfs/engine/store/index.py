@@ -417,10 +417,16 @@ class Index:
 
     def drop_place(self, path: Path) -> None:
         """Forgets that a file holds anything. Its blob counts as changed, since the caller may not know it."""
-        for (oid,) in self.file.ask("SELECT oid FROM places WHERE path = ?", (os.fsencode(path),)):
-            self._changed.add(oid)
+        self.drop_places([os.fsencode(path)])
+
+    def drop_places(self, paths: Sequence[bytes]) -> set[Oid]:
+        """As `drop_place`, for many files. Returns their blobs."""
+        dropped = {oid for (oid,) in self.file.ask_in("SELECT oid FROM places WHERE path IN ({})", paths)}
+        if dropped:
+            self._changed |= dropped
             self._has_dropped = True
-            self.file.execute("DELETE FROM places WHERE path = ?", (os.fsencode(path),))
+            self.file.ask_in("DELETE FROM places WHERE path IN ({})", paths)
+        return set(map(Oid, dropped))
 
     def move_places(self, moves: Sequence[tuple[bytes, bytes, Stamp]]) -> None:
         """Gives records another path and stamp. Each move has the old path first."""

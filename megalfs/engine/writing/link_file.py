@@ -108,7 +108,7 @@ def link_file(
 
 
 class GroupLinker:
-    """Links many small files that are never edited. It stops trying reflinks after the first refusal."""
+    """Links many small files that are never edited, or are staged. It stops trying reflinks after the first refusal."""
 
     def __init__(self) -> None:
         self._has_reflinks = True
@@ -116,7 +116,11 @@ class GroupLinker:
     def link(self, source: str, name: str, dir_fd: int) -> bool:
         """Makes a reflink, else a hard link. False if the file needs a copy. Raises OSError or ChangedError."""
         self._has_reflinks = self._has_reflinks and reflink(source, name, dir_fd)
-        return self._has_reflinks or hard_link(source, name, dir_fd)
+        if self._has_reflinks:
+            return True
+        if source.endswith(STAGED_SUFFIX) and not has_one_name(source):
+            return False  # it stays writable, so only one target may have its inode
+        return hard_link(source, name, dir_fd)
 
 
 def is_own_link(store: Store, path: Path) -> bool:
@@ -125,6 +129,13 @@ def is_own_link(store: Store, path: Path) -> bool:
         if path.readlink().is_absolute():
             real = Path(os.path.realpath(path))
             return not on_disk.is_file(real) or store.index.place_at(real) is not None
+    return False
+
+
+def has_one_name(path: Path | str) -> bool:
+    """Whether a file has no other hard link."""
+    with suppress(OSError):
+        return os.stat(path).st_nlink == 1  # noqa: PTH116 - a Path costs more than the call
     return False
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from megalfs.engine.chunk.one_chunk import ONE_CHUNK_BYTES_MAX
 from megalfs.engine.disk.os_errors import map_os_errors
 from megalfs.engine.disk.syncs import fsync_dir
+from megalfs.engine.disk.takeover import STAGED_SUFFIX
 from megalfs.engine.store.read_group import FILES_MAX, ReadFile, read_group
 from megalfs.engine.writing.write_group import NewFile, record_group, write_group
 from megalfs.errors import MegalfsError
@@ -85,12 +86,16 @@ class LocalGroup:
         return self._reasons[job]
 
     def copy(self, job: Job) -> bool:
-        """Reads a file of a tree for copying. False for a larger one, which may get a reflink, or a damaged one."""
+        """Reads a file of a tree for copying. False for a larger one, which may get a reflink, or a damaged one.
+
+        A staged file is about to be removed, so it is linked instead.
+        """
         oid = job.wanted.oid
         if not _fits(job):
             return False
         if (file := self._first_file(oid)) is not None:
-            return self._add(job, file.content)
+            may_link = file.path.endswith(STAGED_SUFFIX) and file.is_executable == job.is_executable
+            return self._add(job, file.content, file.path if may_link else None)
         if oid not in self._contents:
             try:
                 content = self._store.read_bytes(oid, bytes_max=ONE_CHUNK_BYTES_MAX, may_wait=False)
