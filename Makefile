@@ -144,6 +144,8 @@ bench-swarm: $(READY) $(RIVALS)  ## many receivers on shaped links, compared wit
 
 bench-wide: $(READY) $(RIVALS)  ## each feature through each interface beside the plain tool, sorted by ratio; needs root
 	$(BIN)/python bench/bench_wide.py
+	$(BIN)/python bench/bench_versions.py
+	$(BIN)/python bench/bench_lfs.py forge forge-small forge-large
 	$(BIN)/python bench/bench_catalogs.py
 	$(BIN)/python bench/bench_s3.py
 	$(BIN)/python bench/bench_step.py

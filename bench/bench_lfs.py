@@ -1,6 +1,7 @@
 """Times `git lfs pull` of a model in 4 files: stock git-lfs from nginx, and git-lfs through megalfs.
 
-    python bench/bench_lfs.py [loopback] [thin] [second] [small] [clone] [forge] [forge-small] [--runs 3]
+    python bench/bench_lfs.py [loopback] [thin] [second] [small] [clone] [--runs 3]
+    python bench/bench_lfs.py [forge] [forge-small] [forge-large] [--files N] [--bytes N] [--cold]
 
 `loopback` uses a warm page cache and a fresh clone for every run, with the variants interleaved. Its variant `handed
 over` is the floor for any agent: the object is already on this disk, so git-lfs only hashes it and copies it into the
@@ -8,8 +9,9 @@ work tree.
 
 `thin` compares one LFS server with three peers, each behind a slow link in a network namespace. It needs root. `second`
 measures what a version with small edits costs a clone that has the first version. `small` pulls 600 small files from an
-in-memory server. `clone` takes 200 of them from a node, which also serves stock git-lfs. `forge` (20 x 5 MB) and
-`forge-small` (500 x 10 kB) push and clone with Gitea.
+in-memory server. `clone` takes 200 of them from a node, which also serves stock git-lfs. `forge` (20 x 5 MB),
+`forge-small` (500 x 10 kB) and `forge-large` (8 x 256 MB of bf16) push and clone with Gitea. `--files` and `--bytes`
+give them another input. With `--cold`, no node runs yet, as at a user's first push or clone.
 """
 
 import argparse
@@ -39,11 +41,12 @@ from real.gitea import running_gitea
 from megalfs.engine.formats.ids import Oid
 from megalfs.engine.formats.pointer import Pointer
 
-CASES = ("loopback", "thin", "second", "small", "clone", "forge", "forge-small")
+CASES = ("loopback", "thin", "second", "small", "clone", "forge", "forge-small", "forge-large")
 FILES = 4
 PEERS = 3
 PORT = 7427
-CLONES = 14  # for each push: a clone is short, so it varies more
+CLONES, LARGE_CLONES = 7, 1  # for each push: a short clone varies more
+LARGE_BYTES = 64 << 20
 EDITS, EDIT_BYTES = 8, 4096
 POINTER_BYTES = 1024
 SMALL_FILES, SMALL_BYTES = 600, 15_000
@@ -68,20 +71,31 @@ def main() -> None:
     parser.add_argument("--thin-mib", type=int, default=256)
     parser.add_argument("--mbit", type=float, default=100)
     parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--files", type=int)
+    parser.add_argument("--bytes", type=int)
+    parser.add_argument("--cold", action="store_true")
     args = parser.parse_args()
+
+    def with_gitea(count: int, size: int) -> Callable[[Path], str]:
+        return lambda directory: forge(
+            directory, args.files or count, args.bytes or size, args.runs, is_cold=args.cold
+        )
+
     cases: dict[str, Callable[[Path], str]] = {
         "loopback": lambda directory: loopback(directory, args.mib, args.runs),
         "thin": lambda directory: thin(directory, args.thin_mib, args.mbit, args.runs),
         "second": lambda directory: second(directory, args.thin_mib),
         "small": lambda directory: small(directory, args.runs),
         "clone": lambda directory: short_clone(directory, args.runs),
-        "forge": lambda directory: forge(directory, 20, 5_000_000, args.runs),
-        "forge-small": lambda directory: forge(directory, 500, 10_000, args.runs),
+        "forge": with_gitea(20, 5_000_000),
+        "forge-small": with_gitea(500, 10_000),
+        "forge-large": with_gitea(8, 256_000_000),
     }
     print(f"{machine()}; {subprocess.check_output(['git', 'lfs', 'version'], text=True).strip()}")
     for name in args.cases or CASES:
         with tempfile.TemporaryDirectory(prefix="bench-lfs-") as directory:
             print(f"\n{name}\n\n{cases[name](Path(directory))}", flush=True)
+        print(f"load {os.getloadavg()[0]:.1f}")
 
 
 # --- cases ----------------------------------------------------------------------------------------------------
@@ -242,8 +256,8 @@ def short_clone(directory: Path, runs: int) -> str:
     return timetable(times, CLONED_FILES * SMALL_BYTES / 2**20, stock_s, "x stock's time")
 
 
-def forge(directory: Path, count: int, size: int, runs: int) -> str:
-    """Push and clone with Gitea. The node runs, a tracker is named, and no peer has the files."""
+def forge(directory: Path, count: int, size: int, runs: int, *, is_cold: bool) -> str:
+    """Push and clone with Gitea. A tracker is named, and no peer has the files."""
     times: dict[str, list[float]] = {}  # git-lfs alone and megalfs take turns
     with running_gitea() as gitea, people(directory, "ann", "hub") as (ann, hub):
         stock = Person(directory / "stock")
@@ -255,8 +269,12 @@ def forge(directory: Path, count: int, size: int, runs: int) -> str:
             hub.close()  # a new tracker does not know the node that pushed
             shutil.rmtree(hub.root, ignore_errors=True)
             hub.serve("tracker", listen=tracker)
-            start_fresh(ann)
-            touch_free_memory(directory, 4 * count * size)
+            if is_cold:
+                shutil.rmtree(ann.root, ignore_errors=True)
+            else:
+                start_fresh(ann)
+            os.sync()
+            touch_free_memory(directory, min(4 * count * size, 4 << 30))
             started = time.monotonic()
             code = person.try_git(*argv, cwd=work).code
             times.setdefault(step, []).append(time.monotonic() - started)
@@ -268,18 +286,18 @@ def forge(directory: Path, count: int, size: int, runs: int) -> str:
             for person, work in works.items():
                 person.git("clone", "-q", gitea.new_repository(work.name), work)
                 person.git("lfs", "track", "*.bin", cwd=work)
-                person.commit(
-                    work, {f"{n}.bin": Random(f"{work.name} {n}").randbytes(size) for n in range(count)}
-                )
+                write_files(work, count, size)
+                person.commit(work, {})
             ann.ok("lfs", "init-repo", "--tracker", f"http://{tracker}", cwd=works[ann])
             for person, work in works.items():
                 assert not timed("push", person, work, "push", "-q", "origin", "main")
-            for person, work in CLONES * list(works.items()):
+            for person, work in (CLONES if size < LARGE_BYTES else LARGE_CLONES) * list(works.items()):
                 # Without a login, or the forge would hash a password for each file of plain git-lfs.
                 assert not timed(
                     "clone", person, work, "clone", "-q", f"{gitea.url}/{gitea.user}/{work.name}.git", "clone"
                 )
-                assert [path.stat().st_size for path in work.glob("clone/*.bin")] == [size] * count
+                cloned = [path.stat().st_size for path in work.glob("clone/*.bin")]
+                assert cloned == [(work / "0.bin").stat().st_size] * count
                 shutil.rmtree(work / "clone")
             for person, work in works.items():
                 person.commit(work, {"lost.bin": Pointer(Oid(bytes(32)), size).encode()})
@@ -308,6 +326,20 @@ def people(directory: Path, *names: str) -> Iterator[list[Person]]:
     finally:
         for each in made:
             each.close()
+
+
+def write_files(work: Path, count: int, size: int) -> None:
+    """Files that no other work tree has. Large ones are weights, which differ only in their last bytes."""
+    if size >= LARGE_BYTES:
+        weights = make_model(work / "0.bin", round(size / 2**20)).read_bytes()
+    for number in range(count):
+        random = Random(f"{work.name} {number}")
+        with (work / f"{number}.bin").open("wb") as file:
+            if size >= LARGE_BYTES:
+                file.write(memoryview(weights)[:-8])
+                file.write(random.randbytes(8))
+            else:
+                file.write(random.randbytes(size))
 
 
 def model(ann: Person, mib: int) -> Path:

@@ -1,6 +1,6 @@
 """Many small objects and one large one, from and to MinIO, beside s5cmd and boto3.
 
-    sudo .venv/bin/python bench/bench_s3.py [--files 5000] [--mib 2048] [--rounds 3]
+    sudo .venv/bin/python bench/bench_s3.py [--files 5000] [--bytes 10000] [--mib 2048] [--rounds 3]
 
 MinIO runs on the same host, with TLS and no limit of the rate. Times are those of whole processes and a final sync,
 as medians of interleaved rounds.
@@ -27,7 +27,6 @@ from common import machine, table
 from netns import Network, why_not
 from real import parts
 
-FILE_BYTES = 10_000
 S5CMD = parts.conda("s5cmd", "s5cmd")
 CHECK = """
 import boto3, os
@@ -76,18 +75,19 @@ def measure(stack: ExitStack, work: Path, options: argparse.Namespace) -> list[l
 
     (work / "many").mkdir()
     for number in range(options.files):
-        (work / f"many/{number}").write_bytes(os.urandom(FILE_BYTES))
+        (work / f"many/{number}").write_bytes(os.urandom(options.bytes))
     with (work / "one").open("wb") as file:
         file.writelines(os.urandom(MIB) for _ in range(options.mib))
     start(stack, host, servers.minio(parts.fetch(parts.MINIO), work), 443)
     timed("s5cmd mb s3://models; s5cmd cp ../many/ s3://models/many/; s5cmd cp ../one s3://models/one")
     timed("megalfs auth new-cluster ../secret")
+    chosen = {name: pair for name, pair in ROWS.items() if name.startswith(options.only)}
     rounds = [
-        [[timed(each, is_fresh="again" not in name) for each in pair] for name, pair in ROWS.items()]
+        [[timed(each, is_fresh="again" not in name) for each in pair] for name, pair in chosen.items()]
         for _ in range(options.rounds)
     ]
     rows = []
-    for name, pairs in zip(ROWS, zip(*rounds, strict=True), strict=True):
+    for name, pairs in zip(chosen, zip(*rounds, strict=True), strict=True):
         theirs, ours = map(statistics.median, zip(*pairs, strict=True))
         rows.append([name, f"{theirs:.2f}", f"{ours:.2f}", f"{ours / theirs:.2f}"])
     return rows
@@ -97,6 +97,8 @@ def main() -> None:
     """Prints the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--files", type=int, default=5000)
+    parser.add_argument("--bytes", type=int, default=10_000, help="of each small file")
+    parser.add_argument("--only", default="", help="the rows whose names begin with this")
     parser.add_argument("--mib", type=int, default=2048)
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()

@@ -3,8 +3,9 @@
     python bench/bench_wide.py [--mib 4 1024] [--rounds 3] [--seed 1] [--only WORDS ...]
 
 Whole processes are timed on loopback, in a network namespace of their own. Each run has new users, with empty roots and
-caches. Nodes run before the clock starts, except those that git starts. A plain tool that fetches files syncs them, as
+caches. Nodes run before the clock starts. A plain tool that fetches files syncs them, as
 a pull does. The table has medians of interleaved rounds, and begins with the worst ratio.
+bench_lfs.py has git's doors, and bench_versions.py a name with many versions.
 """
 
 import argparse
@@ -23,7 +24,8 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
-from common import free_port, machine, make_model, table, touch_free_memory
+from common import PeakMemory, free_port, machine, make_model, peak_mib, table, touch_free_memory
+from far_servers import REPOSITORY
 from helpers_lfs import Person
 from hf_clients import hf_client
 from pull_rivals import start_nginx
@@ -38,6 +40,16 @@ PRIVATE = "ours/model"
 CHECKPOINTS = "import sys, megalfs\nc = megalfs.Checkpoints('run', copies=2)\nc.{0}(sys.argv[1])\nc.close()"
 SNAPSHOT = f"import {{0}}; {{0}}.snapshot_download('{MODEL}')"
 SAFE_OPEN = "import sys, {0}\nwith {0}.safe_open(sys.argv[1], 'np') as f: [f.get_slice(k) for k in f.keys()]"
+TWO_COPIES = 'cp -r "$0" copy && curl -sfZ --remote-name-all "$@" && sync -f .'
+LOAD = """
+import glob, sys, time, torch, safetensors.torch, megalfs
+began = time.perf_counter()
+tensors = [{} for path in glob.glob(sys.argv[1] + "/*")]
+print(time.perf_counter() - began)
+"""
+# safetensors only maps the file, so it would read no byte without the copy.
+PLAIN_LOAD = "[each.clone() for each in safetensors.torch.load_file(path).values()]"
+OUR_LOAD = "megalfs.load(path)"
 
 
 class Input:
@@ -67,12 +79,19 @@ class Input:
 
 
 class Run:
-    """One timed run of a door. Its users and their files go afterwards."""
+    """One timed run of a door. Its users and their files go afterwards.
+
+    Attributes:
+        printed: the output of the last timed command.
+        peak_mib: the memory of that command or of a node, whichever was larger.
+    """
 
     def __init__(self, stack: ExitStack, given: Input) -> None:
         self._stack, self.given = stack, given
         self._top = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=given.top)))
+        self._users: list[Person] = []
         self.me = self.user("me")
+        self.printed, self.peak_mib = "", 0.0
 
     def user(self, name: str) -> Person:
         """A user whose commands start cold."""
@@ -82,6 +101,7 @@ class Run:
         user.environ["MEGALFS_HOST"] = name  # each counts as a machine for `copies`
         user.environ["PATH"] = f"{Path(MEGALFS).parent}:{os.environ['PATH']}"
         self._stack.callback(user.close)
+        self._users.append(user)
         return user
 
     def member(self) -> Person:
@@ -109,11 +129,17 @@ class Run:
         os.sync()
         touch_free_memory(self._top, 2 * self.given.mib << 20)
         where = {"cwd": cwd or self.me.directory, "env": environ or self.me.environ}
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         began = time.perf_counter()
-        done = subprocess.run(list(map(str, argv)), capture_output=True, text=True, check=False, **where)
-        if done.returncode:
-            raise SystemExit(f"bench_wide: {argv} has failed: {done.stderr}")
-        return time.perf_counter() - began
+        with subprocess.Popen(list(map(str, argv)), text=True, **pipes, **where) as process:
+            memory = PeakMemory(process.pid)
+            self.printed, errors = process.communicate()
+        seconds = time.perf_counter() - began
+        nodes = (peak_mib(each.process.pid) for user in self._users for each in user.started)
+        self.peak_mib = max([memory.stop(), *nodes])
+        if process.returncode:
+            raise SystemExit(f"bench_wide: {argv} has failed: {errors}")
+        return seconds
 
 
 def sha256(run: Run) -> float:
@@ -175,8 +201,7 @@ def diff(run: Run, *, is_plain: bool = False) -> float:
 
 def two_copies(run: Run) -> float:
     """The plain way to save: a copy that the trainer cannot change, and one from another machine."""
-    line = 'cp -r "$0" copy && curl -sfZ --remote-name-all "$@" && sync -f .'
-    return run.timed("sh", "-c", line, run.given.model, *run.given.urls)
+    return run.timed("sh", "-c", TWO_COPIES, run.given.model, *run.given.urls)
 
 
 def checkpoint(run: Run, *, restores: bool = False) -> float:
@@ -208,10 +233,10 @@ def hf_synced(run: Run, *argv: str) -> float:
 
 
 def hf_hashes(run: Run) -> float:
-    """The least that an upload costs: the client starts and hashes each file, and a server stores it."""
-    line = '"$0" version && openssl sha256 "$1"/* && cp -r "$1" copy && sync -f .'
+    """The least that an upload costs: the client starts and hashes each file, and two servers store it."""
     client = hf_client(run.me.directory, run.given.hub.url)
-    return run.timed("sh", "-c", line, client.bin / "hf", run.given.model, environ=dict(client.environ))
+    line = f'{client.bin / "hf"} version && openssl sha256 "$0"/* && {TWO_COPIES}'
+    return run.timed("sh", "-c", line, run.given.model, *run.given.urls, environ=dict(client.environ))
 
 
 def hf_through_node(run: Run, *, has_neighbour: bool = False) -> float:
@@ -237,33 +262,46 @@ def snapshot(run: Run, *, is_member: bool = False) -> float:
     return run.timed(*PYTHON, SNAPSHOT.format("megalfs"))
 
 
-def committed(user: Person, given: Input, *, is_plain: bool) -> Path:
-    """A work tree with the model. The remote of plain git-lfs is a directory."""
-    if is_plain:
-        work = user.directory / "work"
-        user.git("init", "-q", "--bare", "work.git")
-        user.git("clone", "-q", f"file://{work}.git")
-        user.git("lfs", "update", cwd=work)
-    else:
-        work = user.install().new_repository()
-    (work / ".gitattributes").write_text("*.safetensors filter=lfs diff=lfs merge=lfs -text\n")
-    shutil.copytree(given.model, work, dirs_exist_ok=True)
-    user.commit(work, {})
-    return work
+def load(run: Run, *, is_plain: bool = False) -> float:
+    """Loads all tensors to the CPU. Importing torch takes longer than that, so the program times itself."""
+    (libraries,) = Path(os.environ["TORCH_ENV"]).glob("lib/python*/site-packages")
+    run.me.ok("publish", run.given.model)
+    environ = run.me.environ | {"PYTHONPATH": f"{REPOSITORY}:{libraries}"}
+    run.timed(*PYTHON, LOAD.format(PLAIN_LOAD if is_plain else OUR_LOAD), run.given.model, environ=environ)
+    return float(run.printed)
 
 
-def push(run: Run, *, is_plain: bool = False) -> float:
-    """A user's first push."""
-    return run.timed("git", "push", "origin", "main", cwd=committed(run.me, run.given, is_plain=is_plain))
+def store_version(run: Run) -> None:
+    """Stores the model on two members, as the older of two versions."""
+    run.member()
+    run.settled_node()
+    run.me.ok("publish", run.given.model, "--name", PRIVATE)
+    run.me.ok("pin", PRIVATE)
+    run.me.ok("label", PRIVATE, "old")
+    (newer := run.me.directory / "newer").mkdir()
+    (newer / "README.md").write_text("newer")
+    run.me.ok("publish", newer, "--name", PRIVATE)
 
 
-def clone(run: Run, *, is_plain: bool = False) -> float:
-    """A user's first clone."""
-    work = committed(owner := run.user("owner"), run.given, is_plain=is_plain)
-    owner.git("push", "origin", "main", cwd=work)
-    if not is_plain:
-        run.me.install().git("config", "--global", "megalfs.peer", owner.address)
-    return run.timed("sh", "-c", f"git clone -q file://{work}.git && sync -f .")
+def on_stored(run: Run, *argv: str) -> float:
+    """A command on a stored version."""
+    store_version(run)
+    return run.timed(MEGALFS, *argv)
+
+
+def git_tag(run: Run) -> float:
+    """The plain way to label: a tag, which another repository gets too."""
+    run.me.git("init", "-q", "--bare", "head.git")
+    run.me.git("clone", "-q", "head.git", work := run.me.directory / "work")
+    run.me.commit(work, {"README.md": b"old"})
+    return run.timed("sh", "-c", "git tag -m v1 v1 && git push -q origin v1 && sync -f .", cwd=work)
+
+
+def remove_copies(run: Run) -> float:
+    """The plain way to prune."""
+    for name in ("one", "other"):
+        shutil.copytree(run.given.model, run.me.directory / name)
+    return run.timed("sh", "-c", "rm -r one other && sync -f .")
 
 
 Door = Callable[[Run], float]
@@ -273,13 +311,14 @@ RIVALS: dict[str, Door] = {
     "rsync again": rsync_again,
     "diff -rq": partial(diff, is_plain=True),
     "cp, curl, sync": two_copies,
-    "hf hashes, cp, sync": hf_hashes,
+    "hf hashes, cp, curl, sync": hf_hashes,
     "hf download": hf,
     "hf download, sync": hf_synced,
     "its own, sync": lambda run: hf_synced(run, "python", "-c", SNAPSHOT.format("huggingface_hub")),
     "safetensors": lambda run: run.timed(*PYTHON, SAFE_OPEN.format("safetensors"), run.given.files[0]),
-    "git-lfs push": partial(push, is_plain=True),
-    "git-lfs clone": partial(clone, is_plain=True),
+    "safetensors, copied": partial(load, is_plain=True),
+    "git tag, push, sync": git_tag,
+    "rm, sync": remove_copies,
 }
 
 
@@ -310,7 +349,7 @@ DOORS: dict[str, tuple[str, Door]] = {
     "Checkpoints.save": ("cp, curl, sync", checkpoint),
     "Checkpoints.restore": ("curl, sync", partial(checkpoint, restores=True)),
     "hf download, private Hub": ("hf download, sync", hf_private),
-    "hf upload, private Hub": ("hf hashes, cp, sync", partial(hf_private, uploads=True)),
+    "hf upload, two copies": ("hf hashes, cp, curl, sync", partial(hf_private, uploads=True)),
     "keep hf://": ("hf download, sync", partial(keep, name=f"hf://{MODEL}")),
     "pull hf://": ("hf download, sync", lambda run: run.timed(MEGALFS, "pull", f"hf://{MODEL}")),
     "hf download, cold node": ("hf download", hf_through_node),
@@ -318,8 +357,9 @@ DOORS: dict[str, tuple[str, Door]] = {
     "snapshot_download": ("its own, sync", snapshot),
     "snapshot_download, member": ("its own, sync", partial(snapshot, is_member=True)),
     "safe_open, cached": ("safetensors", open_cached),
-    "first git push": ("git-lfs push", push),
-    "first git clone": ("git-lfs clone", clone),
+    "megalfs.load()": ("safetensors, copied", load),
+    "label": ("git tag, push, sync", lambda run: on_stored(run, "label", f"{PRIVATE}@old", "v1")),
+    "prune": ("rm, sync", lambda run: on_stored(run, "prune", f"{PRIVATE}@old")),
 }
 
 
@@ -341,8 +381,21 @@ def measure(given: Input, doors: list[str], rounds: int) -> Iterator[tuple[float
         theirs, ours = seconds.values()
         ratio = median(one / other for one, other in zip(ours, theirs, strict=True))
         figures = (f"{each:.2f}" for each in (median(ours), median(theirs), ratio))
-        print(*(row := [name, str(given.mib), rival, *figures]), sep="; ", file=sys.stderr)
+        print(
+            *(row := [name, str(given.mib), rival, *figures, f"{run.peak_mib:.0f}"]),
+            sep="; ",
+            file=sys.stderr,
+        )
         yield ratio, row
+
+
+def enter_namespace() -> None:
+    """Starts this program again in a network namespace of its own, unless it is there."""
+    if not os.environ.pop("BENCH_INSIDE", ""):
+        setup = 'ip link set lo up && echo reno > /proc/sys/net/ipv4/tcp_congestion_control; exec "$@"'
+        argv = ["unshare", "-rn", "sh", "-c", setup, "sh", sys.executable, *sys.argv]
+        os.execvpe("unshare", argv, os.environ | {"BENCH_INSIDE": "1"})
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers end too
 
 
 def main() -> None:
@@ -352,23 +405,23 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--only", nargs="+", default=[""], help="the doors whose names have one of these")
-    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if not args.inside:
-        hf_client(Path(tempfile.gettempdir()), "")  # installs it while there is a network
-        setup = 'ip link set lo up && echo reno > /proc/sys/net/ipv4/tcp_congestion_control; exec "$@"'
-        os.execvp(
-            "unshare", ["unshare", "-rn", "sh", "-c", setup, "sh", sys.executable, *sys.argv, "--inside"]
-        )
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers end too
+    hf_client(Path(tempfile.gettempdir()), "")  # installs it while there is a network
+    enter_namespace()
     doors, rows = [name for name in DOORS if any(word in name for word in args.only)], []
+    if "megalfs.load()" in doors and "TORCH_ENV" not in os.environ:
+        print(
+            "bench_wide: skips megalfs.load(); TORCH_ENV must name an environment with torch", file=sys.stderr
+        )
+        doors.remove("megalfs.load()")
     for mib in args.mib:
         with ExitStack() as stack:
             rows += measure(Input(stack, mib, args.seed), doors, args.rounds)
-    print(machine())
+    print(f"{machine()}; load {os.getloadavg()[0]:.1f}")
     print(
         table(
-            ["door", "MiB", "beside", "s", "its s", "ratio"], [row for _, row in sorted(rows, reverse=True)]
+            ["door", "MiB", "beside", "s", "its s", "ratio", "peak MiB"],
+            [row for _, row in sorted(rows, reverse=True)],
         )
     )
 

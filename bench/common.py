@@ -126,25 +126,29 @@ class PeakMemory:
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._kib = 0
+        self._mib = 0.0
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
         while not self._stop.wait(0.02):
-            try:
-                lines = Path(f"/proc/{self._pid}/status").read_text().splitlines()
-            except FileNotFoundError, ProcessLookupError:
-                return
-            found = [line.split()[1] for line in lines if line.startswith("VmHWM")]
-            self._kib = max(self._kib, *map(int, found), 0)
+            self._mib = max(self._mib, peak_mib(self._pid))
 
     def stop(self) -> float:
         """The peak in MiB."""
         self._stop.set()
         self._thread.join()
-        return self._kib / 1024
+        return self._mib
+
+
+def peak_mib(pid: int) -> float:
+    """The largest resident set that a process has had; 0 if it has ended."""
+    try:
+        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    except FileNotFoundError, ProcessLookupError:
+        return 0.0
+    return next((int(line.split()[1]) / 1024 for line in lines if line.startswith("VmHWM")), 0.0)
 
 
 def machine() -> str:
