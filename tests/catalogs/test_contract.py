@@ -81,7 +81,7 @@ def test_a_pull_reads_one_copy_and_the_next_one_only_samples(source, ann):
 
 
 def test_equal_files_are_separate_files(source, ann):
-    model = source.put({"a.bin": V1[FIRST], "b.bin": V1[FIRST]})
+    model = source.put({"a.bin": V1[FIRST], "b.bin": V1[FIRST], "c.txt": b"short", "d.txt": b"short"})
     pull(ann, model)
     assert has(ann, model)
     assert {path.stat().st_nlink for path in (ann.directory / "out").rglob("*") if path.is_file()} == {1}

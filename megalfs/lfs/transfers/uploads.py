@@ -149,8 +149,7 @@ class LfsUploads:
         reached = _Reached(has_home=push.destinations.has_home or bool(push.destinations.servers))
         task = asyncio.create_task(self._upload(push, transfer, transfer.path, reached))
         try:
-            while not task.done():
-                await asyncio.wait({task}, timeout=PROGRESS_S)
+            while not (await asyncio.wait({task}, timeout=PROGRESS_S))[0]:
                 yield {"bytes": reached.bytes}
             task.result()
         finally:

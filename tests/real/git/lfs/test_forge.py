@@ -137,6 +137,18 @@ def test_a_damaged_object_among_many_small_ones_fails_the_push(team: Team) -> No
     assert all(at_own_node(team.ann, oid_of(data)).body == data for data in files.values())
 
 
+def test_a_damaged_large_object_fails_the_push_and_the_sound_one_is_served(team: Team) -> None:
+    sound, damaged = (team.name.encode() + content(number, 1_100_000) for number in (1, 2))
+    team.ann.commit(team.work, {"sound.bin": sound, "damaged.bin": damaged})
+    oid = oid_of(damaged)
+    (team.work / ".git/lfs/objects" / oid[:2] / oid[2:4] / oid).write_bytes(damaged[::-1])
+    done = team.ann.try_git("push", "-q", "origin", "main", cwd=team.work)
+    [line] = [line for line in done.err.splitlines() if "megalfs: " in line and "wrong SHA-256" in line]
+    assert (done.code, "damaged.bin" in line) == (1, True)
+    wait_until(lambda: at_own_node(team.ann, oid_of(sound)).body == sound, "the node has the sound object")
+    assert at_own_node(team.ann, oid).status == 404
+
+
 def give_token(team: Team, bob: Person, clone: Path, place: str) -> None:
     gitea = team.gitea
     login = f"{gitea.user}:{gitea.token}"
