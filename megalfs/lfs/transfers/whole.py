@@ -53,6 +53,7 @@ SERIES_MIN = 32  # fewer objects are not worth new connections
 HASH_TRIES_MAX = 4  # the hand-over links, chmods and renames a file, and each step spoils a running hash
 RECORD_AFTER_S = 2.0  # or when git has written the work tree
 CHECKOUT_BYTES_PER_S = 100e6  # a slow machine writes its work tree this fast
+CHECKOUT_FILE_BYTES = 100_000  # and takes as long for each file as for so many more bytes
 # Downloads start one after another at this rate. On a fast link they then also end one after another, so git-lfs can
 # hash the first objects while the others arrive. The rate is a limit for these downloads.
 START_BYTES_PER_S = 400e6
@@ -204,7 +205,7 @@ class WholeDownloads:
 
     def _enqueue(self, written: Sequence[_Wanted]) -> None:
         for each in written:
-            self._batch.put(each, each.size)
+            self._batch.put(each, each.size + CHECKOUT_FILE_BYTES)
 
     async def _wait_for_turn(self, size: int) -> None:
         now = asyncio.get_running_loop().time()
