@@ -67,6 +67,7 @@ class _TemporaryFile(Struct, eq=False):
     target_name: str
     manifest: EncodedManifest | None = None  # if the file was hashed from the disk
     mode: int = 0  # some file systems give all files the same one
+    is_hard_link: bool = False  # it has no new bytes to sync
 
 
 def write_group(
@@ -147,9 +148,12 @@ def _make(
     try:
         written = _each(parts, partial(_link_or_write, GroupLinker()), "cannot write beside", errors)
         if durable:
-            sync_many(
-                ((stamp.dev, part.name, part.dir_fd) for part, stamp in written.items()), is_together=True
+            new = (
+                (stamp.dev, part.name, part.dir_fd)
+                for part, stamp in written.items()
+                if not part.is_hard_link
             )
+            sync_many(new, is_together=True)
         named = _each(written, lambda part: _name(part, written[part]), "cannot finish", errors)
         if durable:
             for fd in {part.dir_fd for part in parts}:
@@ -196,7 +200,8 @@ def _link_or_write(linker: GroupLinker, part: _TemporaryFile) -> Stamp:
         return _write(part)
     fd = open_regular(part.name, dir_fd=part.dir_fd)
     try:
-        part.mode = (found := os.fstat(fd)).st_mode
+        found = os.fstat(fd)
+        part.mode, part.is_hard_link = found.st_mode, found.st_nlink > 1
         if os.pread(fd, len(file.content) + 1, 0) != file.content:
             raise ChangedError(f"{file.source!r} changed before it was linked")
         return Stamp.of(found)
