@@ -1,13 +1,13 @@
 """Pulls in a cloud at a hundredth of its speed, beside aria2c and rclone, in one run.
 
-    sudo .venv/bin/python bench/bench_cloud.py [ROW ...] [--rounds 1] [--release DIR]
+    sudo .venv/bin/python bench/bench_cloud.py [ROW ...] [--rounds 1] [--mib N] [--release DIR]
 
 Times are those of whole processes, as medians of interleaved rounds. The rivals fetch from nginx over HTTP, with 16
 connections, and verify nothing. The machines are members of one cluster. Only aria2c is told the second address.
 
 The row `cpu` has no limit on its link. It reports CPU seconds for each GiB: of both ends, and of each event loop alone.
 A pull of 1 MiB is subtracted from the loop's time. floor.c reads, encrypts, sends, decrypts and writes, and no more.
-The row `small` times the start of a pull by name. The row `large` needs 45 GB of disk.
+The row `small` times the start of a pull by name. The row `large` has 16 GiB, and needs 45 GB of disk.
 """
 
 import argparse
@@ -22,7 +22,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -58,7 +58,7 @@ ROWS = {
     "weights": Row("the same, bf16", 2048, (1000,), 50, is_weights=True),
     "swarm": Row("1 + 4 machines, 200 Mbit/s, 10 a flow", 256, (200,), 10, leechers=4),
     "cards": Row("two cards of 300 Mbit/s", 1024, (300, 300)),
-    "large": Row("16 GiB of bf16, 4 Gbit/s, 200 Mbit/s a flow", 16384, (4000,), 200, is_weights=True),
+    "large": Row("bf16, 4 Gbit/s, 200 Mbit/s a flow", 16384, (4000,), 200, is_weights=True),
     "cpu": Row("no limit", 2048, (0,)),
     "small": Row("4 MiB by name", 4, (0,), is_by_name=True),
 }
@@ -217,6 +217,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("rows", nargs="*", metavar="ROW", help=" ".join(ROWS))
     parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--mib", type=int, help="another size for the rows")
     parser.add_argument("--rivals", default="aria2c,rclone")
     parser.add_argument(
         "--release", type=Path, metavar="DIR", help="also a built checkout of another version"
@@ -228,6 +229,8 @@ def main() -> None:
         raise SystemExit(f"bench_cloud: {why}")
     names = options.rows or [*ROWS]
     start = measure(Row("start", 1, (0,)), options, has_rivals=False)  # it also writes the bytecode
+    if options.mib:
+        ROWS.update({name: replace(ROWS[name], mib=options.mib) for name in names})
     found = {name: measure(ROWS[name], options) for name in names}
     print(f"{machine()}; load {os.getloadavg()[0]:.1f}")
     if shares := [share_line(ROWS[name], found[name]) for name in names if any(ROWS[name].cards_mbit)]:
