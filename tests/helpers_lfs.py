@@ -39,7 +39,7 @@ GIT_CONFIG = """
     smudge = git-lfs smudge -- %f
 """
 # The result of `megalfs lfs install`, which is the same for all users of a machine.
-_installed: dict[str, bytes] = {}
+_installed: dict[tuple[str, str | None], bytes] = {}
 
 
 class Person(Megalfs):
@@ -63,7 +63,7 @@ class Person(Megalfs):
     def install(self) -> Person:
         """`megalfs lfs install`."""
         config = self.directory / ".gitconfig"
-        before = config.read_text()
+        before = config.read_text(), self.environ.get("PYTHONPATH")  # an earlier release writes its own agent
         if before not in _installed:
             self.ok("lfs", "install")
             _installed[before] = config.read_bytes()

@@ -725,7 +725,7 @@ def test_a_writer_cannot_push_a_file_that_only_the_owner_may_pull(trio, is_priva
 
     async def offer():
         key = Root.open(eve.root, create=False).identity.load_or_create_key()
-        remote = await open_stream(key, NodeKey.parse(bob.key), PUT, "work", addresses=[place])
+        remote = await open_stream(key, NodeKey.parse(bob.key), PUT.name, "work", addresses=[place])
         try:
             await remote.stream.send(encode({"oid": oid_of(secret), "size": len(secret), "http": [source]}))
             while "busy" in (answer := decode(await remote.stream.receive())):
