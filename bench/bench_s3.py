@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 import catalog_servers as servers
-from bench_catalogs import MBIT, MIB, start
+from bench_catalogs import MIB, start
 from common import machine, table
 from netns import Network, why_not
 from real import parts
@@ -51,7 +51,7 @@ ROWS = {
 
 def measure(stack: ExitStack, work: Path, options: argparse.Namespace) -> list[list[str]]:
     """The table's rows."""
-    [host] = stack.enter_context(Network(1, MBIT)).hosts
+    [host] = stack.enter_context(Network(1, 1000)).hosts
     certificate = str(servers.write_certificate(work, "IP:127.0.0.1"))
     path = f"{Path(sys.executable).parent}:{parts.fetch(S5CMD)}:{os.environ['PATH']}"
     environ = {
