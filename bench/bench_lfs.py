@@ -18,6 +18,7 @@ import argparse
 import json
 import os
 import shutil
+import signal
 import statistics
 import subprocess
 import sys
@@ -91,6 +92,7 @@ def main() -> None:
         "forge-small": with_gitea(500, 10_000),
         "forge-large": with_gitea(8, 256_000_000),
     }
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers and their files go too
     print(f"{machine()}; {subprocess.check_output(['git', 'lfs', 'version'], text=True).strip()}")
     for name in args.cases or CASES:
         with tempfile.TemporaryDirectory(prefix="bench-lfs-") as directory:
