@@ -60,13 +60,13 @@ def test_unchanged_files_outlast_the_versions_that_brought_them(hub):
 
 
 def test_a_released_upload_no_longer_waits(hub):
-    assert hub.post("/api/repos/create", {"name": "r", "organization": "acme"}).status == 200
-    assert json.loads(ask(hub.at_ann, "/api/models/acme/r/commits/main").body) == []
-    assert json.loads(ask(hub.at_ann, "/api/models/acme/r/refs").body)["branches"] == []
-    assert "x-hf-warning" in commit(hub, "acme/r", {A: b"a"}).headers
-    hub.ann.ok("publish", "acme/r@waiting", "--name", "acme/r")
-    assert "unfinished upload" not in hub.ann.ok("versions", "acme/r").err
-    assert ask(hub.at_ann, f"/acme/r/resolve/refs%2Fheads%2Fmain/{A}").body == b"a"
+    assert hub.post("/api/repos/create", {"name": "released", "organization": "acme"}).status == 200
+    assert json.loads(ask(hub.at_ann, "/api/models/acme/released/commits/main").body) == []
+    assert json.loads(ask(hub.at_ann, "/api/models/acme/released/refs").body)["branches"] == []
+    assert "x-hf-warning" in commit(hub, "acme/released", {A: b"a"}).headers
+    hub.ann.ok("publish", "acme/released@waiting", "--name", "acme/released")
+    assert "unfinished upload" not in hub.ann.ok("versions", "acme/released").err
+    assert ask(hub.at_ann, f"/acme/released/resolve/refs%2Fheads%2Fmain/{A}").body == b"a"
 
 
 def test_an_incomplete_model_and_a_half_rewritten_series_wait(hub):
