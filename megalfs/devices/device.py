@@ -91,16 +91,22 @@ class _StreamQueue(Queue):
         self.copy(target[at : at + len(source)], torch.from_numpy(source))
 
     def copy(self, target: Any, source: Any) -> None:
-        with self._stream, torch.inference_mode():
-            target.copy_(source, non_blocking=True)
+        with torch.inference_mode():
+            self.run(partial(target.copy_, source, non_blocking=True))
 
     def mark(self) -> Callable[[], None]:
         wait: Callable[[], None] = self._stream.record_event().synchronize
         return wait
 
     def run[T](self, work: Callable[[], T]) -> T:
-        with self._stream:
-            return work()
+        # `with stream:` notes the earlier stream in the object, where another thread would find it and restore it.
+        with torch.accelerator.device_index(self._device.index):
+            earlier = torch.accelerator.current_stream()
+            torch.accelerator.set_stream(self._stream)
+            try:
+                return work()
+            finally:
+                torch.accelerator.set_stream(earlier)
 
 
 def queue_of(device: Any) -> Queue:
