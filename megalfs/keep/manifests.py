@@ -64,7 +64,7 @@ def proven_manifest(store: Store | None, path: Path, oid: Oid) -> Manifest:
         raise IntegrityError(
             f"{str(path)!r} does not have the SHA-256 {oid}", hint="pull or publish it again"
         )
-    return Manifest.decode(hashed.encoded)
+    return Manifest.decode(hashed.encode())
 
 
 def write_manifests(store: Store, files: Iterable[tuple[Path, str, Oid]]) -> None:

@@ -1,7 +1,9 @@
 """Finds the weights of a model with their manifests, and reads verified chunks of them."""
 
+import hashlib
 import logging
 import os
+import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import cached_property, partial
@@ -199,9 +201,17 @@ def _is_weights(name: str) -> bool:
 
 
 def _oid_in_cache(path: Path) -> Oid | None:
-    """In the cache of the Hub's clients, a large file is a symlink to a name that is its SHA-256."""
-    with suppress(OSError, MegalfsError):  # it is no symlink, or has another name
+    """In the cache of the Hub's clients, a file is a symlink to its SHA-256. A small one is named by its git id."""
+    with suppress(OSError):  # it is no symlink
         target = path.readlink()
-        if target.parent.name == "blobs":
+        if target.parent.name != "blobs":
+            return None
+        if re.fullmatch("[0-9a-f]{64}", target.name):
             return Oid.parse(target.name)
+        if re.fullmatch("[0-9a-f]{40}", target.name):
+            content = path.read_bytes()
+            git_id = hashlib.sha1(b"blob %d\0%b" % (len(content), content), usedforsecurity=False)
+            if git_id.hexdigest() != target.name:
+                raise IntegrityError(f"{str(path)!r} does not have the git id {target.name}")
+            return Oid(hashlib.sha256(content).digest())
     return None

@@ -32,8 +32,8 @@ def fill(
 ) -> None:
     """Raises UsageError if the model does not fit, and leaves it unchanged then."""
     given = {each.name: each for _, some in chosen for each in some}
-    optional, faults = _optional(model), []
-    for layout in layouts_of(model, _live_tensors(model)):
+    tensors, optional, faults = _live_tensors(model), _optional(model), []
+    for layout in layouts_of(model, tensors):
         wanted = {name: each for name, each in layout.items() if is_wanted(name)}
         if not (found := list(_faults(wanted, given, optional))):
             _write(_places(chosen, _once_each(wanted, given)))
@@ -56,6 +56,8 @@ def _live_tensors(model: Any) -> dict[str, Any]:
         )
     tensors = unwrapped({name: each for name, each in state.items() if isinstance(each, torch.Tensor)})
     for name, each in tensors.items():
+        if torch.nn.parameter.is_lazy(each):
+            raise UsageError(f"{name!r} is lazy, and has no shape yet", hint="run the model once")
         if each.is_meta:
             raise UsageError(f"{name!r} is on the meta device", hint="give the model memory with to_empty")
         describe(name, each)
@@ -100,7 +102,7 @@ def _faults(wanted: Mapping[str, Saved], given: Mapping[str, Tensor], optional: 
         if shape != saved.shape:
             yield f"{name!r} has the shape {shape} there, and {saved.shape} in the model"
         elif saved.views is None:
-            yield f"transformers computes {name!r} from its weights, so only from_pretrained can load it"
+            yield f"the model computes {name!r} from its weights, so only from_pretrained can load it"
         elif any(not _can_cast(dtype, each.dtype) for each in saved.views):
             yield f"{name!r} is {dtype} there, and {saved.views[0].dtype} in the model"
     for name in given:

@@ -36,7 +36,12 @@ def layouts_of(model: Any, tensors: Mapping[str, Any]) -> Iterator[dict[str, Sav
     own = {name: Saved(tuple(each.shape), [each]) for name, each in tensors.items()}
     if (inner := library_model(model)) is not None and is_adapted(inner):
         adapter = of_adapter(inner, dict(tensors)).tensors
-        yield {name: Saved(tuple(each.shape), [each]) for name, each in adapter.items()}
+        # Some tensors of an adapter are results, such as those of prompt tuning. To write them would change nothing.
+        storages = {each.untyped_storage().data_ptr() for each in tensors.values()}
+        yield {
+            name: Saved(tuple(each.shape), [each] if each.untyped_storage().data_ptr() in storages else None)
+            for name, each in adapter.items()
+        }
     elif inner is not None:
         yield (saved := _traced(inner, tensors))
         yield {name.removeprefix(f"{inner.base_model_prefix}."): each for name, each in saved.items()}

@@ -3,13 +3,16 @@
 On a machine with a GPU and torch, they also run by themselves: `python -m pytest --noconftest tests/heavy/devices.py`.
 """
 
+import hashlib
 import os
 import socket
 import subprocess
 import sys
 import threading
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -168,7 +171,8 @@ def test_a_push_follows_the_queued_work_and_misses_what_comes_after_it(device, w
                 check_equal(load_file(path / "model.safetensors"), wanted)
 
 
-def test_each_async_save_has_its_own_step_with_a_new_writer(device, member):
+def test_each_async_save_has_its_own_step_with_a_new_writer(device, member, request):
+    name = f"run-{request.node.callspec.id}"  # a process remembers the step that it has restored
     state, saves = (
         {"w": torch.zeros(3000, 3000, device=device), "more": {"step": 0, "none": torch.zeros(0)}},
         [],
@@ -177,13 +181,13 @@ def test_each_async_save_has_its_own_step_with_a_new_writer(device, member):
         keep_busy(device)
         state["w"].fill_(number)
         state["more"]["step"] = number
-        writer = megalfs.dcp.Writer("run", step=number, copies=1, keep=3)
+        writer = megalfs.dcp.Writer(name, step=number, copies=1, keep=3)
         saves.append(dcp.async_save(state, storage_writer=writer, no_dist=True))
         state["w"].fill_(9)
         saves[-1].result()
     writer.close()
     for number in (1, 2, 3):
-        dcp.load(state, storage_reader=megalfs.dcp.Reader(f"run@step-{number}"), no_dist=True)
+        dcp.load(state, storage_reader=megalfs.dcp.Reader(name, version=f"step-{number}"), no_dist=True)
         assert (state["w"].unique().tolist(), state["more"]["step"]) == ([number], number)
 
 
@@ -238,10 +242,52 @@ def test_damage_never_reaches_the_model_and_the_error_says_that_it_is_mixed(devi
 
 
 def test_a_model_without_memory_is_refused():
+    path = published({"weight": torch.ones(2, 2)})
     with pytest.raises(megalfs.UsageError, match="meta device"):
-        megalfs.load(
-            published({"weight": torch.ones(2, 2)}), into=torch.nn.Linear(2, 2, bias=False, device="meta")
-        )
+        megalfs.load(path, into=torch.nn.Linear(2, 2, bias=False, device="meta"))
+    with pytest.raises(megalfs.UsageError, match="is lazy"):
+        megalfs.load(path, into=torch.nn.LazyLinear(2, bias=False))
+    with pytest.raises(megalfs.UsageError, match="not list"):
+        megalfs.load(path, into=[torch.ones(2, 2)])
+
+
+def test_threads_that_share_a_queue_get_their_own_streams_back(monkeypatch):
+    """Torch has one current stream for each thread."""
+    current, together = threading.local(), threading.Barrier(2, timeout=60)
+    current.stream = shared = SimpleNamespace(device=torch.device("cuda:1"))
+    monkeypatch.setattr(torch.accelerator, "device_index", nullcontext)
+    monkeypatch.setattr(torch.accelerator, "current_stream", lambda *_: current.stream)
+    monkeypatch.setattr(torch.accelerator, "set_stream", lambda stream: setattr(current, "stream", stream))
+    queue = devices.queue_of("cuda:1")
+
+    def work():
+        together.wait()
+        return current.stream
+
+    def streams(own):
+        current.stream = own
+        return queue.run(work), current.stream
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(streams, "ab")) == [(shared, "a"), (shared, "b")]
+
+
+def test_the_index_in_the_cache_of_the_hubs_clients_is_verified_by_its_git_id():
+    save_file(tensors := {"w": torch.ones(3)}, "shard")
+    shard, index = Path("shard").read_bytes(), b'{"weight_map": {"w": "a.safetensors"}}'
+    files = {
+        "a.safetensors": (shard, hashlib.sha256(shard)),
+        "model.safetensors.index.json": (index, hashlib.sha1(b"blob 38\0" + index, usedforsecurity=False)),
+    }
+    for folder in ("blobs", "snapshot"):
+        Path(folder).mkdir()
+    for name, (content, digest) in files.items():
+        Path("snapshot", name).symlink_to(f"../blobs/{digest.hexdigest()}")
+        Path("snapshot", name).write_bytes(content)
+    check_equal(megalfs.load("snapshot"), tensors)
+    Path("snapshot/model.safetensors.index.json").write_bytes(index.replace(b'"w"', b'"v"'))
+    with pytest.raises(megalfs.IntegrityError, match="git id"):
+        megalfs.load("snapshot")
 
 
 @pytest.mark.parametrize(
@@ -274,6 +320,17 @@ def test_peft_takes_its_adapter():
     megalfs.publish("model")
     megalfs.load("model", into=model)
     check_equal(*map(peft.get_peft_model_state_dict, (model, saved)))
+
+
+def test_an_adapter_that_peft_computes_is_refused():
+    import peft
+
+    config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=4)
+    model = peft.get_peft_model(transformers.LlamaForCausalLM(transformers.LlamaConfig(**SMALL)), config)
+    model.save_pretrained("model")
+    megalfs.publish("model")
+    with pytest.raises(megalfs.UsageError, match="computes 'prompt_embeddings'"):
+        megalfs.load("model", into=model)
 
 
 @pytest.mark.parametrize("device", ["cpu", *GPUS])
