@@ -138,7 +138,13 @@ class Opener:
         with map_os_errors(f"cannot read {str(path)!r}"):
             names = {each.name for each in folder.iterdir()}
         if INDEX in names:
-            return self.files([folder / each for each in self._shards(folder / INDEX, is_wanted)])
+            places = self._places(folder / INDEX)
+            if SINGLE not in names or SINGLE in places.values():
+                shards = {shard for name, shard in places.items() if is_wanted(name)}
+                return self.files([folder / each for each in sorted(shards)])
+            if not names.isdisjoint(places.values()):  # else the index is a left-over
+                text = f"{str(path)!r} has {SINGLE} beside shards, and loaders disagree on which to take"
+                raise UsageError(text, hint="delete the older of the two")
         weights = [SINGLE] if SINGLE in names else sorted(each for each in names if _is_weights(each))
         if not weights:
             raise NotFoundError(f"{str(path)!r} has no safetensors file")
@@ -146,13 +152,13 @@ class Opener:
             raise NotFoundError(f"{str(path)!r} lacks {name}")
         return self.files([folder / each for each in weights])
 
-    def _shards(self, index: Path, is_wanted: Callable[[str], bool]) -> list[str]:
+    def _places(self, index: Path) -> dict[str, str]:
+        """The shard of each tensor."""
         [file] = self.files([index])
         try:
-            places = msgspec.json.decode(file.head(file.manifest.size), type=_Index).weight_map
+            return msgspec.json.decode(file.head(file.manifest.size), type=_Index).weight_map
         except msgspec.MsgspecError as error:
             raise UsageError(f"{str(index)!r} is no index of shards: {error}") from None
-        return sorted({shard for name, shard in places.items() if is_wanted(name)})
 
     def files(self, paths: Sequence[Path]) -> list[ProvenFile]:
         """Opens each file. Raises UsageError for one that megalfs does not know."""

@@ -63,9 +63,8 @@ def load(  # type: ignore[misc]  # the overloads leave the options of the source
     if device is not None:
         raise UsageError("into= leaves each tensor on its device, so leave out device=")
     with ExitStack() as stack:
-        path, is_wanted = _path_of(source, stack, peer, tracker, key, root), _selection(include)
-        files = Opener(stack, root).model_at(path, is_wanted)
-        fill(into, _chosen(files, is_wanted, include), is_wanted)
+        opener, path = Opener(stack, root), _path_of(source, stack, peer, tracker, key, root)
+        fill(into, *_chosen(opener, path, include))
     return into
 
 
@@ -81,9 +80,9 @@ def tensors(
 ) -> Generator[tuple[str, Any]]:
     """As `load`, but yields each name with its tensor. It reads at most 256 MiB ahead of the caller."""
     with ExitStack() as stack:
-        path, is_wanted = _path_of(source, stack, peer, tracker, key, root), _selection(include)
-        files = Opener(stack, root).model_at(path, is_wanted)
-        yield from new_tensors(_chosen(files, is_wanted, include), device)
+        opener, path = Opener(stack, root), _path_of(source, stack, peer, tracker, key, root)
+        chosen, _ = _chosen(opener, path, include)
+        yield from new_tensors(chosen, device)
 
 
 def new_tensors(
@@ -124,9 +123,13 @@ def _selection(include: Include) -> Callable[[str], bool]:
 
 
 def _chosen(
-    files: Sequence[ProvenFile], is_wanted: Callable[[str], bool], include: Include
-) -> list[tuple[ProvenFile, list[Tensor]]]:
-    """The wanted tensors of each file. Refuses a name in two files, and a pattern that matches nothing."""
+    opener: Opener, path: Path, include: Include
+) -> tuple[list[tuple[ProvenFile, list[Tensor]]], Callable[[str], bool]]:
+    """The wanted tensors of each file, and their test. Refuses a name in two files, and a pattern without a match."""
+    if not (include is None or callable(include)):
+        include = listed(include)  # a generator can be read only once
+    is_wanted = _selection(include)
+    files = opener.model_at(path, is_wanted)
     chosen = [(file, [each for each in file.tensors if is_wanted(each.name)]) for file in files]
     owners: dict[str, ProvenFile] = {}
     for file, some in chosen:
@@ -138,4 +141,4 @@ def _chosen(
         for pattern in listed(include):
             if not any(map(_selection(pattern), owners)):
                 raise NotFoundError(f"no tensor matches {pattern!r}")
-    return chosen
+    return chosen, is_wanted

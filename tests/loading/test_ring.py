@@ -220,3 +220,13 @@ def test_a_pulled_file_that_was_written_to_is_not_taken_for_damage(model):
 def test_a_name_that_no_source_has_fails(model):
     with megalfs.Node("model", root="ann") as ann, pytest.raises(megalfs.NotFoundError):
         version_of("absent", peer=ann.address, tracker=(), key=ann.key, root="gpu").__enter__()
+
+
+def test_a_single_file_is_refused_beside_shards_and_taken_beside_a_left_over_index(model):
+    save_file({"w": np.arange(3)}, shard := model.with_name("a.safetensors"))
+    model.with_name(INDEX).write_text(json.dumps({"weight_map": {"w": shard.name}}))
+    megalfs.publish("model", root="ann")
+    with pytest.raises(megalfs.UsageError, match="loaders disagree"):
+        loaded("model", "ann")
+    shard.unlink()
+    assert loaded("model", "ann") == expected()
