@@ -95,6 +95,7 @@ def test_a_path_that_waits_for_a_load_is_not_shown_as_arriving(megalfs: Megalfs)
 
 def test_the_page_shows_a_checkpoint_and_the_loss_of_a_copy(new_node: Callable[[str], Megalfs]) -> None:
     head, other = new_node("head"), new_node("other")
+    head.environ["MEGALFS_HOST"], other.environ["MEGALFS_HOST"] = "head", "other"
     address = f"127.0.0.1:{free_port()}"
     (other.directory / "ticket").write_text(head.ok("cluster", "init", "--address", address).out)
     head.serve("node", "start", "--addr", "127.0.0.1:0", listen=address)
