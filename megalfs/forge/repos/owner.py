@@ -29,10 +29,12 @@ from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, 
 from megalfs.forge.for_lfs import SharedRepos
 from megalfs.forge.repos.bundle_access import (
     close_large_files,
+    delete_bundles,
     delete_past_bundles,
     is_made_for,
     of_repo,
     with_repo,
+    withdraw_bundles,
 )
 from megalfs.forge.repos.bundles import kinds_of, make_bundle
 from megalfs.forge.repos.core.refs import fit_in_state
@@ -156,8 +158,7 @@ def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
         refs=found.refs,
         bundles=bundles,
     )
-    if repos.find(repo.id) is None:
-        raise NotFoundError(f"{repo.name} was removed while its bundle was made")
+    _stop_if_removed(store, repos, repo, bundles)
     private = store.root.identity.load_or_create_key()
     signed = SignedState.sign(private, state)
     repos.states.put(signed)
@@ -169,6 +170,19 @@ def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
     repos.set_copy(repo.id, git_dir, found.refs)
     delete_past_bundles(store, repos, repo.id)
     return signed
+
+
+def _stop_if_removed(
+    store: Store, repos: Repos, repo: Repo, bundles: tuple[BundleRef, ...], unserved: Path | None = None
+) -> None:
+    """`repo remove` cannot withdraw a bundle that is still being made, so its maker does."""
+    if repos.find(repo.id) is not None:
+        return
+    if unserved is not None:
+        unserved.unlink()
+    delete_bundles(store, repos, repo.id, (each.oid for each in bundles))
+    withdraw_bundles(store, repos, repo)
+    raise NotFoundError(f"{repo.name} was removed while its bundle was made")
 
 
 def check_persona(root: Root, repos: Repos, repo: Repo, refs: dict[str, str] | None = None) -> None:
@@ -242,6 +256,7 @@ def _bundle(
         keep_mark(repos, repo)  # it may have been replaced meanwhile
         if after == found:
             if has_new:
+                _stop_if_removed(store, repos, repo, bundles, path)
                 blob = publish(store, path, is_signed=True, why=exactly(of_repo(repo.id)))
                 log.info("made the bundle %s of %s: %d bytes", blob.oid, repo.id, blob.size)
                 bundles = (*bundles, BundleRef(blob.oid, blob.size))

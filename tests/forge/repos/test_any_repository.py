@@ -203,6 +203,7 @@ def test_a_rename_or_removal_during_a_new_state_stays(tmp_path: Path, work: Path
         with pytest.raises(NotFoundError):
             publish_during(lambda: repos.remove(repo_id))
         assert repos.find(repo_id) is None
+        assert not list(repos.bundles.iterdir()), "no bundle of a removed repository is served"
 
 
 def test_a_branch_may_be_deleted_while_its_bundle_is_made(work, publish, monkeypatch):
