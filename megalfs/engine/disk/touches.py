@@ -20,17 +20,16 @@ def open_inotify() -> Any:
 class Touches:
     """Watches one directory. `fd` becomes readable when a file was touched."""
 
-    def __init__(self, directory: Path) -> None:
-        """Raises OSError if the directory cannot be watched, such as when the user has too many watches."""
-        from inotify_simple import flags
-
+    def __init__(self) -> None:
+        """Raises OSError if the user has too many instances of inotify."""
         self._inotify = open_inotify()
         self.fd: int = self._inotify.fileno()
-        try:
-            self._inotify.add_watch(directory, flags.ATTRIB)
-        except OSError:
-            self.close()
-            raise
+
+    def watch(self, directory: Path) -> None:
+        """Blocks. Raises OSError, such as when the user has too many watches."""
+        from inotify_simple import flags
+
+        self._inotify.add_watch(directory, flags.ATTRIB)
 
     def take(self) -> set[str]:
         """The names of the files that were touched since the last call."""

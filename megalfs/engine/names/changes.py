@@ -7,7 +7,7 @@ is only a hint to look a name up.
 import asyncio
 import logging
 from collections.abc import Callable, Set
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from hashlib import sha256
 from typing import Annotated
 
@@ -140,13 +140,14 @@ class NameChanges:
 
     async def watch_root(self) -> None:
         """Tells of the names that commands sign, until it is cancelled."""
-        try:
-            touches = await asyncio.to_thread(Touches, self._root.names)
-        except OSError as error:
-            log.info("new versions reach other nodes only by their polls: %s", error)
-            return
         touched = asyncio.Event()
-        with closing(touches):
+        with ExitStack() as stack:
+            try:
+                touches = stack.enter_context(closing(Touches()))
+                await asyncio.to_thread(touches.watch, self._root.names)
+            except OSError as error:
+                log.info("new versions reach other nodes only by their polls: %s", error)
+                return
             while True:
                 self._loop.add_reader(touches.fd, touched.set)
                 try:
