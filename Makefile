@@ -149,7 +149,6 @@ bench-wide: $(READY) $(RIVALS)  ## each feature through each interface beside th
 	$(BIN)/python bench/bench_catalogs.py
 	$(BIN)/python bench/bench_s3.py
 	$(BIN)/python bench/bench_step.py
-	$(BIN)/python bench/bench_directory.py
 
 sim: $(READY)  ## SIM_SEEDS simulated swarms with loss and crashes; then 64, 1,000 and 10,000 nodes (half an hour)
 	SIM_SEEDS=$(SIM_SEEDS) $(BIN)/python -m pytest -q $(wildcard tests/*/*/core/test_sim*.py tests/*/core/test_sim*.py) tests/engine/swarm/core/test_gateways.py tests/engine/pull/test_growing.py

@@ -28,7 +28,7 @@ from unittest.mock import patch
 import blake3
 import torch
 import torch.distributed.checkpoint as dcp
-from common import free_port, machine, table
+from common import free_port, machine, resident_memory, table
 from netns import Network, why_not
 from safetensors.torch import load_file, save_file
 
@@ -76,6 +76,16 @@ def timed(work: Callable[[], object], rounds: int, after: Callable[[object], obj
         after(result)
         del result
     return median(seconds[1:])
+
+
+def interleaved(contenders: list[Callable[[], float]], rounds: int, *, writes_gb: float) -> list[float]:
+    """The median of the seconds that each contender returns. All write into memory that is resident."""
+    seconds: dict[object, list[float]] = {each: [] for each in contenders}
+    for contender in contenders * (rounds + 1):
+        time.sleep(2)  # the nodes remove earlier versions
+        with resident_memory(int(writes_gb * 1e9)):
+            seconds[contender].append(contender())
+    return [median(each[1:]) for each in seconds.values()]
 
 
 def row(what: str, seconds: float, rival: str, rival_s: float) -> list[str]:
@@ -291,7 +301,6 @@ def steps(args: argparse.Namespace) -> list[list[str]]:
             return json.loads(process.stdout.readline() or sys.exit("a process has ended"))
 
         def ours() -> float:
-            time.sleep(2)  # the nodes remove earlier versions
             print(file=server.stdin, flush=True)
             print("push", file=trainer.stdin, flush=True)
             (began, sent), (ended, loaded) = hear(trainer), hear(server)
@@ -309,8 +318,7 @@ def steps(args: argparse.Namespace) -> list[list[str]]:
 
         for each in (trainer, server):
             hear(each)
-        rival_s = median([rival() for _ in range(args.rounds + 1)][1:])
-        ours_s = median([ours() for _ in range(args.rounds + 1)][1:])
+        ours_s, rival_s = interleaved([ours, rival], args.rounds, writes_gb=2 * args.gb)
     return [row("a step with 1 % changed", ours_s, "`save_file`, curl, `load_file`", rival_s)]
 
 
@@ -346,12 +354,14 @@ def pulls(args: argparse.Namespace) -> list[list[str]]:
             shutil.rmtree("m1/got")
             return seconds
 
-        floor_s = median([streams() for _ in range(args.rounds + 1)][1:])
-        pull_s = timed(
-            lambda: members.megalfs(1, "pull", "model", "-o", "got"),
-            args.rounds,
-            lambda _: shutil.rmtree("m1/got"),
-        )
+        def pull() -> float:
+            began = time.monotonic()
+            members.megalfs(1, "pull", "model", "-o", "got")
+            seconds = time.monotonic() - began
+            shutil.rmtree("m1/got")
+            return seconds
+
+        pull_s, floor_s = interleaved([pull, streams], args.rounds, writes_gb=args.gb)
     return [row("a pull", pull_s, "encrypted streams in C", floor_s)]
 
 
