@@ -117,6 +117,7 @@ def test_a_version_whose_program_cannot_start_has_failed(megalfs):
     publish(megalfs, "two")
     assert started(running, 2)[0] == "one"
     wait_until(lambda: "it could not be started" in megalfs.run("fleet").out, "the fleet shows the failure")
+    running.stop()  # a kill would leave the server behind
 
 
 def test_a_canary_that_ends_without_a_failure_is_not_released(megalfs):
