@@ -3,4 +3,8 @@
 A *job* is one program with all its *ranks*, and the *coordinator* is the rank that decides for all. `saving.py` and
 `restoring.py` serve both doors: `megalfs.Checkpoints` in `directories.py` and `job.py`, and `megalfs.dcp`. Only the
 callbacks and the `Ranks` of a distributed job import a framework.
+
+Experiments that gained nothing (bench/NOTES.md has the method):
+
+- Restoring in runs of 2 MiB instead of 16: 50 MB less memory, and the same time.
 """
