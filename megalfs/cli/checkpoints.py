@@ -139,11 +139,13 @@ def pin_checkpoints(context: Context, targets: Sequence[str], *, is_pinned: bool
 
 
 def _is_directory_version(context: Context, target: str) -> bool:
-    """Whether a TARGET is `NAME@REV` of a directory. Warns of that of a single file."""
+    """Whether a TARGET is `NAME@REV` of a directory, or in a cluster its `NAME`. Warns of that of a single file."""
     from megalfs.cli.version_lookup import version_meant
     from megalfs.engine.protocol.names import main_name
 
-    if main_name(target) == target or ":" in target or target.startswith(("/", ".")):
+    if ":" in target or target.startswith(("/", ".")):
+        return False
+    if main_name(target) == target and not _is_members_name(context, target):
         return False
     if version_meant(context, target)["kind"] == "tree":
         return True
@@ -152,6 +154,14 @@ def _is_directory_version(context: Context, target: str) -> bool:
         f"{shown} is a single file, so no other machine stores it; publish a directory that holds it"
     )
     return False
+
+
+def _is_members_name(context: Context, word: str) -> bool:
+    """Whether this member has a record of such a name. Another word may be the digits of a blob."""
+    if not context.settings().cluster_secret:
+        return False
+    with context.store(create=False) as store:
+        return any(not each.record.is_withdrawn for each in store.names.all(word))
 
 
 def _pin(context: Context, name: str, revision: str, pins: Sequence[str], *, is_pinned: bool) -> None:

@@ -101,6 +101,11 @@ def test_a_waiting_upload_is_not_dropped_when_its_name_moves(hub):
     assert files_of(hub, "acme/d") == {"card": b"1", A: b"a1", B: b"b1"}
 
 
+def test_a_pin_of_a_bare_name_stores_its_version(hub):
+    hub.publish("acme/bare", {"card": b"bare"})
+    assert hub.ann.ok("pin", "acme/bare", "--json").records[0]["copies"] == 2
+
+
 def test_a_refused_upload_changes_nothing(hub):
     name, oid = "acme/r", hashlib.sha256(b"right").hexdigest()
     assert commit(hub, name, {"a": b"1"}).status == 200
