@@ -11,7 +11,6 @@ ratio is the share of the bound.
 - 256 KiB unsent in each socket instead of 16: 0.887 instead of 0.90. Below 16 KiB, `sendfile` delays segments.
 - Moving a request to an idle peer without recalling it: 6 % of the bytes arrive twice.
 - Handshakes in a thread pool: 0.40 instead of 0.85 at N = 16.
-- Relayed runs of differences, ten times as long: each of eight receivers still takes twice the CPU time of one.
 - Fewer and later `have` messages: 0.94 instead of 0.96.
 - A low-water mark of a whole block, with a blocking `recv`: stalls; `poll` first.
 - Relayed runs of 50 ms (Ice Lake): 19 to 21 s instead of 16, since a run costs 2 CPU ms.

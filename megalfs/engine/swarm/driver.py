@@ -327,7 +327,9 @@ class SwarmDriver:
             session.pipe.heard_at = now = self._loop.time()
             session.down.add(size, now)
             is_granted, bases = self.swarm.is_granted_by(PeerId(session.id)), self.bases_for(session)
-            self._peers.widening.received(session, is_granted=is_granted, has_bases=bases is not None)
+            self._peers.widening.received(
+                session, is_granted=is_granted, has_bases=bases is not None, is_sparing=self.swarm.is_sparing
+            )
             if session.pipe.connections_for(session.down.rate(now)) > session.pipe.connections:
                 self._want_lanes(session)
         self._verified_many([(PeerId(session.id), first, count) for session, first, count in parts])
@@ -507,7 +509,12 @@ class SwarmDriver:
             self._dismiss(session)
             return
         run, bases = Run(first, count), self.bases.sent_to(session)
-        self._peers.widening.sent(session, is_granted=self.swarm.is_granting, has_bases=bases is not None)
+        self._peers.widening.sent(
+            session,
+            is_granted=self.swarm.is_granting,
+            has_bases=bases is not None,
+            is_sparing=self.swarm.is_sparing,
+        )
 
         def served(is_sent: bool, saved: int) -> None:
             if not self._is_closed:

@@ -61,23 +61,28 @@ class Widening:
         self._used: dict[Session, _Use] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._looked_at = 0.0
+        self._is_sparing = False  # of the latest run; small differences in a swarm leave the link idle
         self._load: Load
         self._lanes_max = spare_threads(LANES_MAX)
         self._cores = min(cores(), GUESSED_LANES_MAX)
 
-    def received(self, session: Session, *, is_granted: bool, has_bases: bool) -> None:
+    def received(
+        self, session: Session, *, is_granted: bool, has_bases: bool, is_sparing: bool = False
+    ) -> None:
         """Notes that pieces have come from a peer. Differences are bound by the processor, so each core gets a lane."""
         if use := self._use(session):
             if has_bases:
                 self._receiving.guess(self._cores // 2)
+            self._is_sparing = is_sparing
             use.received_at = self._loop.time()
             use.was_granted_at = use.received_at if is_granted else use.was_granted_at
 
-    def sent(self, session: Session, *, is_granted: bool, has_bases: bool) -> None:
+    def sent(self, session: Session, *, is_granted: bool, has_bases: bool, is_sparing: bool = False) -> None:
         """As `received`, for a run that goes to a peer."""
         if use := self._use(session):
             if has_bases and is_granted:
                 self._granting.guess(self._cores // FLOWS)
+            self._is_sparing = is_sparing
             use.sent_at = self._loop.time()
             use.granted_at = use.sent_at if is_granted else use.granted_at
 
@@ -129,7 +134,7 @@ class Widening:
             )
         if not _is_recent((use.granted_at for use in uses), now - IDLE_S):
             self._granting.adopt(1)
-        elif _is_recent((use.granted_at for use in uses), now - GRANT_S):
+        elif _is_recent((use.granted_at for use in uses), now - GRANT_S) and not self._is_sparing:
             pauses_s.append(
                 self._granting.sampled(sizes_out, span_s=span_s, round_trip_s=round_trip_s, now=now)
             )
@@ -147,7 +152,9 @@ class Widening:
             self._receiving, self._granting = Width(), Width()
 
     def _may_gain(self) -> bool:
-        """False if the usual lanes already fill the cores. A trial would only cost time then."""
+        """False if the link is idle, or the usual lanes already fill the cores. A trial would only cost time then."""
+        if self._is_sparing:
+            return False
         if self._receiving.value > 1:
             return True
         own, every = self._load.shares()

@@ -45,6 +45,8 @@ class SwarmParams(Struct, frozen=True):
     """Limit for all peers together; above it runs grow. 64 peers at 3 GB/s would otherwise make 1,280 a second."""
     relay_parts: int = 80
     """A relayed run is at most size / (this * ceil(log2(N+1))): then the last hops cost 1.25 % (Mundinger)."""
+    sparing_parts: int = 8
+    """Replaces it for small differences. The link is then nearly idle, and each run costs 2 CPU ms."""
 
     # -- depth of queues
     queue_s: float = 0.01

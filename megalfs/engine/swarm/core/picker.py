@@ -109,6 +109,8 @@ def origin_run_bytes(state: SwarmState, origin: Peer, rate: float, now: float) -
 def run_bytes(state: SwarmState, peer: Peer, *, rate: float, rate_total: float, now: float) -> int:
     """How large a run should be for a peer that sends `rate`, while all together send `rate_total`."""
     params, parallel = state.params, peer.pipe.parallel()
+    if state.is_sparing and state.leechers:
+        return int(max(1.0, min(params.run_bytes_max, relay_bytes_max(state))))
     lanes = max(params.lanes, parallel)
     size = float(params.run_bytes_initial)
     if rate > 0:
@@ -164,7 +166,8 @@ def relay_bytes_max(state: SwarmState) -> float:
     if not state.leechers:
         return math.inf
     hops = math.ceil(math.log2(state.leechers + 2))  # N counts this node too
-    return state.pieces.bytes_total / (state.params.relay_parts * hops)
+    parts = state.params.sparing_parts if state.is_sparing else state.params.relay_parts
+    return state.pieces.bytes_total / (parts * hops)
 
 
 def depth(params: SwarmParams, peer: Peer, *, rate: float, size: int, is_alone: bool) -> int:

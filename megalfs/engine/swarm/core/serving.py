@@ -34,7 +34,6 @@ class Serving:
         self._granted = 0
         self._requested: dict[PeerId, deque[Run]] = {}  # each peer's last requests
         self._progress_at: dict[PeerId, float] = {}  # each peer's last announcement
-        self.is_sparing = False
         """Whether granting goes on while the leechers feed each other."""
         self.is_granting = False
         self.rate = Meter(now)
@@ -278,7 +277,7 @@ class Serving:
         params = self._state.params
         rate = peer.up.rate(now) / peer.pipe.parallel_out()
         size = bytes_at(params, rate) if rate > 0 else float(params.run_bytes_initial)
-        if all_stuck:
+        if all_stuck or self._state.is_sparing:
             size = float(params.run_bytes_max)
         return int(max(1.0, min(size, params.run_bytes_max, relay_bytes_max(self._state))))
 
@@ -288,7 +287,7 @@ class Serving:
         if not self.is_granting:
             return -math.inf
         arrived_at = self._grants.newest_at() + self._slow_s()
-        if not self.is_sparing:
+        if not self._state.is_sparing:
             return arrived_at
         leechers = [peer.id for peer in self._state.peers.values() if peer.is_leecher]
         stalled_at = min([self._progress_at.get(each, -math.inf) for each in leechers], default=-math.inf)

@@ -52,6 +52,8 @@ class SwarmState:
         """This node reads the blob's end from the origin, beside the importer."""
         self.is_spare = False
         """A seeder supplies the growing blob. The origin is then used as under a manifest: if it is far faster."""
+        self.is_sparing = False
+        """Pieces travel as small differences. Relayed runs are then longer, and a seeder sends each piece only once."""
 
     @property
     def needs_importer(self) -> bool:

@@ -326,8 +326,13 @@ class Swarm:
         return self._state.pieces.is_complete
 
     def spare(self, *, is_on: bool) -> None:
-        """As a seeder, sends each piece once and leaves further copies to the leechers."""
-        self._serving.is_sparing = is_on
+        """Sets whether the pieces travel as small differences. See `SwarmState.is_sparing`."""
+        self._state.is_sparing = is_on
+
+    @property
+    def is_sparing(self) -> bool:
+        """Whether small differences travel among several leechers."""
+        return self._state.is_sparing and self._state.leechers > 0
 
     @property
     def is_granting(self) -> bool:

@@ -339,3 +339,17 @@ def test_a_sparing_seeder_sends_one_copy_unless_its_leechers_stall(do_meet: bool
             world.connect(one, two)
     world.run(limit=3 * world.size / (100 * MBIT))
     assert seeder.host.sent / world.size <= (1.15 if do_meet else 8.1)
+
+
+def test_small_differences_are_relayed_with_far_fewer_messages() -> None:
+    messages = {}
+    for is_sparing in (False, True):
+        world = cdc_world(200, 1)
+        seeder = world.add_seeder(up=1000 * MBIT, down=1000 * MBIT)
+        leechers = [world.add(up=1000 * MBIT, down=1000 * MBIT) for _ in range(8)]
+        for each in (seeder, *leechers):
+            each.swarm.spare(is_on=is_sparing)
+        world.connect_all()
+        world.run(limit=20 * world.size / (1000 * MBIT))
+        messages[is_sparing] = sum(each.messages for each in leechers)
+    assert messages[True] < messages[False] / 3
