@@ -92,7 +92,8 @@ log = logging.getLogger(__name__)
 SAMPLE_BYTES, SAMPLE_SHARE = 64 << 10, 512  # so the samples of eight members add at most 1.6 %
 SAMPLE_BLOCKS = 3  # a reader's first blocks have up to 56 KiB together
 SMALL_BYTES = 4 << 20  # a lease would take longer than such a file
-SMALL_AT_ONCE, GROUP_FILES = 16, 256
+SMALL_AT_ONCE = 16
+GROUP_FILES = 2048  # removed in one transaction
 DATA_SET_FILES_MIN, SHORT_AT_ONCE = 256, 48  # with fewer files, the connections cost more than they save
 FILES_AT_ONCE = 4
 RUN_FILES_MAX, RUN_BYTES_MAX = 16, 1 << 20  # one thread reads so many small files in a row
@@ -488,8 +489,11 @@ class Staging:
             if errors:
                 raise errors[0]
             known = await short.read(each.entry for each in run if each.entry.path not in contents)
-            async with threads:
-                fetched = await in_daemon_thread(self._fetch_small, run, {**contents, **known}, stop)
+            if len(known) == len(run):  # a thread would take longer than these hashes
+                fetched = self._fetch_small(run, known, stop)
+            else:
+                async with threads:
+                    fetched = await in_daemon_thread(self._fetch_small, run, {**contents, **known}, stop)
             for file, content in fetched:
                 if content and file.entry.path not in contents:
                     self._tally.fetched(self._source, len(content), is_origin=True)
