@@ -16,7 +16,7 @@ from msgspec import Struct, field
 
 from megalfs import on_disk
 from megalfs.engine.formats.ids import Oid
-from megalfs.engine.net.tasks import Tasks
+from megalfs.engine.net.tasks import Tasks, wait_at_most
 from megalfs.engine.protocol.bulk import BULK_BYTES_MAX
 from megalfs.engine.publish.ingest import GROUP_FILES
 from megalfs.engine.store.blob_access import given
@@ -51,6 +51,7 @@ log = logging.getLogger(__name__)
 ORACLES = 32
 LOCKS = 64
 CLOSE_S_MAX = 5.0
+IMPORT_AFTER_S = 1.0  # git sends its commits after git-lfs has ended, and the user still waits
 
 
 class _Import(Struct, frozen=True):
@@ -123,9 +124,11 @@ class LfsUploads:
         self._sessions: dict[str, _Push] = {}
         self._locks = [asyncio.Lock() for _ in range(LOCKS)]  # two agents may push the same object
         self._importing = Tasks()
+        self._closing = asyncio.Event()
 
     async def close(self) -> None:
         """Gives the imports of ended pushes a moment, and stops them."""
+        self._closing.set()
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S_MAX):
                 await self._importing.join()
@@ -278,6 +281,7 @@ class LfsUploads:
         self._trackers.holds(wanted.transfer, push.remotes)
 
     async def _import_later(self, push: _Push) -> None:
+        await wait_at_most(IMPORT_AFTER_S, self._closing)
         for wanted in push.later.values():
             try:
                 await self._import(push, wanted)
