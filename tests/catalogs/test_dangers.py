@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 from processes import REPOSITORY, ask, wait_until
-from stand_in_catalogs import NOW, StandIn, digest, files_in
+from stand_in_catalogs import BLOCK_BYTES, NOW, StandIn, digest, files_in
 from stand_in_hub import StandInHub
 
 from megalfs.catalogs.aliases import AliasLogs
@@ -522,3 +522,22 @@ def test_a_peers_file_says_that_it_replaces_a_download(new_node):
         ann.ok("pull", f"http://{server.host}/m.bin#{digest(b'first')}")
     done = ann.ok("pull", digest(b"other").removeprefix("sha256:"), "--peer", peer, "-o", "m.bin")
     assert "came from another source" in done.err
+
+
+@only("https")
+def test_several_urls_arrive_side_by_side_and_one_that_fails_stops_no_other(source, ann):
+    model, ends = source.put({"1.bin": OLD, "2.bin": NEW}), threading.Barrier(2)
+    source.server.has_ranges = False
+    source.server.before_block = lambda offset: offset == SIZE - BLOCK_BYTES and ends.wait(30)
+    done = ann.run("pull", model.targets[0], f"{source.prefix}/absent", model.targets[1])
+    assert ("404" in done.err, ends.broken) == (True, False)
+    assert [(ann.directory / name).read_bytes() for name in model.files] == [OLD, NEW]
+
+
+@only("https")
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_a_url_may_be_given_twice(source, ann, is_pinned):
+    [url] = source.put({"1.bin": OLD}).targets
+    url += f"#sha256={hashlib.sha256(OLD).hexdigest()}" if is_pinned else ""
+    ann.ok("pull", url, url)
+    assert (ann.directory / "1.bin").read_bytes() == OLD

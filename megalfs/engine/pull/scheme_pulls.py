@@ -1,6 +1,7 @@
 """Takes the TARGETs of a command's schemes through the steps of `SchemePull`. A TARGET that fails drops out."""
 
-from collections.abc import Iterable, Iterator
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,6 +16,8 @@ from megalfs.errors import MegalfsError
 if TYPE_CHECKING:
     from megalfs.engine.node.node import PeerNode
     from megalfs.engine.pull.outcome import Outcome
+
+STAGES_AT_ONCE = 4  # one file is proven and synced while the next ones arrive
 
 
 class SchemePulls:
@@ -53,13 +56,22 @@ class SchemePulls:
                     await in_daemon_thread(pull.look_up)
 
     async def stage(self, *, is_alone: bool) -> list[Wanted]:
-        """Runs the stages, and returns what the engine must place."""
+        """Runs the stages, a few at a time. Returns what the engine must place, in the order of the TARGETs."""
+        slots = asyncio.Semaphore(STAGES_AT_ONCE)
+
+        async def run(stage: Stage) -> Sequence[Wanted]:
+            async with slots:
+                self.stages.append(stage)
+                return await stage.run(is_alone=is_alone)
+
+        staged = [(text, pull, pull.stage) for text, pull in self.listed if pull.stage is not None]
+        results = await asyncio.gather(*(run(stage) for _, _, stage in staged), return_exceptions=True)
         wanted: list[Wanted] = []
-        for text, pull in self.listed.copy():
-            if pull.stage is not None:
-                self.stages.append(pull.stage)
-                with self._dropping_on_error(text, pull):
-                    wanted += await pull.stage.run(is_alone=is_alone)
+        for (text, pull, _), result in zip(staged, results, strict=True):
+            with self._dropping_on_error(text, pull):
+                if isinstance(result, BaseException):
+                    raise result
+                wanted += result
         return wanted
 
     async def begin(self) -> None:
