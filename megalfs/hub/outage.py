@@ -82,6 +82,7 @@ class Outage:
         self._probe_at = self._back_at = 0.0
         self._files_hang_until = 0.0
         self._probing = threading.Lock()
+        self._beginning = threading.Lock()  # whoever sees the backoff must also find its late request
         self._late: threading.Thread | None = None
         # These two are set by the first failure, and the first time-out, since the Hub's last answer.
         self._brief_until: float | None = None
@@ -93,18 +94,19 @@ class Outage:
         Args:
             ask_late: repeats the request with the given time-out. It runs in a thread, since the Hub may just be slow.
         """
-        now, self.cause, self.patience_s = time.monotonic(), copy(error), 0.0
-        self._away_until, self._unanswered, self._probe_at = now + AWAY_S, path, now + PROBE_S
-        self._brief_until = self._brief_until or now + BRIEF_S
-        self.is_hanging(error)
-        if isinstance(error, CertificateError):
-            log.warning("%s", error.line)
-        else:
-            log.warning("%s; until the Hub is back, this node uses its cached answers", error)
-        if isinstance(error, HubHangError) and not isinstance(error, HubDropError):
-            late = threading.Thread(target=ask_late, args=(HANG_S,), name="megalfs-late", daemon=True)
-            late.start()
-            self._late = late
+        with self._beginning:
+            now, self.cause, self.patience_s = time.monotonic(), copy(error), 0.0
+            self._away_until, self._unanswered, self._probe_at = now + AWAY_S, path, now + PROBE_S
+            self._brief_until = self._brief_until or now + BRIEF_S
+            self.is_hanging(error)
+            if isinstance(error, CertificateError):
+                log.warning("%s", error.line)
+            else:
+                log.warning("%s; until the Hub is back, this node uses its cached answers", error)
+            if isinstance(error, HubHangError) and not isinstance(error, HubDropError):
+                late = threading.Thread(target=ask_late, args=(HANG_S,), name="megalfs-late", daemon=True)
+                late.start()
+                self._late = late
 
     def end(self, *, took_s: float) -> None:
         """Notes an answer of the Hub."""
@@ -170,7 +172,9 @@ class Outage:
 
     def awaits_late_answer(self) -> bool:
         """Waits for a slow Hub while the outage is brief. Returns whether it has answered. Blocks."""
-        if (late := self._late) is not None and (until := self._brief_until) is not None:
+        with self._beginning:
+            late, until = self._late, self._brief_until
+        if late is not None and until is not None:
             late.join(max(0.0, until - time.monotonic()))
         return self._brief_until is None
 

@@ -29,6 +29,8 @@ from megalfs.engine.pull.options import PullOptions
 from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import MegalfsError, TemporaryError
+from megalfs.hub import outage
+from megalfs.hub.client import HubHangError
 from megalfs.hub.proxy import retries
 from megalfs.hub.pull.scheme import HfScheme
 from megalfs.hub.pull.target import HfAccess
@@ -513,3 +515,18 @@ def test_a_slow_search_gets_its_answer(tmp_path, hub, clock):
 
     clock.delay = delay
     play(tmp_path, hub, scene)
+
+
+def test_a_request_that_meets_a_beginning_outage_waits_for_the_late_answer(monkeypatch):
+    slow, answered = outage.Outage(), []
+    other = threading.Thread(target=lambda: answered.append(slow.awaits_late_answer()))
+
+    def let_the_other_ask(*_):
+        assert slow.is_away
+        other.start()
+        other.join(0.1)
+
+    monkeypatch.setattr(outage.log, "warning", let_the_other_ask)
+    slow.begin(INFO, HubHangError("timed out"), lambda _: slow.end(took_s=12))
+    other.join()
+    assert answered == [True]
