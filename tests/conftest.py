@@ -16,7 +16,7 @@ from megalfs.cli.main import GC_THRESHOLD
 
 pytest_plugins = ["temporary"]
 # These files start first. The last three are in tests/real.
-LONGEST = {"test_contract.py", "test_dangers.py", "test_transcripts.py", "test_cli.py"}
+LONGEST = {"test_contract.py", "test_dangers.py", "test_transcripts.py", "test_cli.py", "test_training.py"}
 LONGEST |= {"test_install.py", "test_forge.py", "test_power_cuts.py"}
 
 # Property-based tests draw the same examples in every run, and a busy machine does not fail them.

@@ -330,6 +330,20 @@ def _warm_libraries() -> None:
     for command in itertools.chain(*main.FAMILIES.values()):
         main.make_parser(command)
     client_context(SigningKey(bytes(32)))
+    with contextlib.suppress(ModuleNotFoundError):
+        _warm_botocore()
+
+
+def _warm_botocore() -> None:
+    """Reads its descriptions of S3 and of the regions, which each new session would parse again."""
+    from botocore import loaders
+
+    loaders.JSONFileLoader.load_file = staticmethod(cache(loaders.JSONFileLoader().load_file))
+    loader = loaders.Loader()
+    for name in ("endpoints", "partitions", "sdk-default-configuration", "_retry"):
+        loader.load_data(name)
+    for name in ("service-2", "endpoint-rule-set-1", "paginators-1"):
+        loader.load_service_model("s3", name)
 
 
 def _open_streams() -> None:
