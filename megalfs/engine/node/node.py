@@ -401,6 +401,7 @@ class PeerNode:
 
     async def hashed(self, oid: Oid, timeout_s: float) -> bool:
         """Waits while a found file is being hashed. Returns False if that takes too long."""
+        await asyncio.sleep(0)  # a thread may have only just queued `_start_hashing`
         if (task := self._hashing.get(oid)) is not None:
             await asyncio.wait({task}, timeout=timeout_s)
         return task is None or task.done()
