@@ -82,7 +82,7 @@ class Outage:
         self._probe_at = self._back_at = 0.0
         self._files_hang_until = 0.0
         self._probing = threading.Lock()
-        self._beginning = threading.Lock()  # whoever sees the backoff must also find its late request
+        self._beginning = threading.Lock()  # held by `begin` until `_late` is set
         self._late: threading.Thread | None = None
         # These two are set by the first failure, and the first time-out, since the Hub's last answer.
         self._brief_until: float | None = None

@@ -61,7 +61,7 @@ class Widening:
         self._used: dict[Session, _Use] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._looked_at = 0.0
-        self._is_sparing = False  # of the latest run; small differences in a swarm leave the link idle
+        self._is_sparing = False  # the latest run was a small difference, so the link is idle
         self._load: Load
         self._lanes_max = spare_threads(LANES_MAX)
         self._cores = min(cores(), GUESSED_LANES_MAX)

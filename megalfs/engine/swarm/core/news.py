@@ -109,7 +109,7 @@ class News:
         # With delays, 32 nodes in two racks fetched 1.7 copies across instead of 1.1.
         if sum(leechers > 0 for leechers in self._state.leechers_at.values()) != 1:
             return True
-        if self._state.is_sparing:  # peers would request each part of a long run by itself
+        if self._state.is_sparing:  # the delay joins the parts of a run, so peers request it whole
             return False
         return not self._state.availability.counts(run.first, run.end).all()
 

@@ -46,7 +46,7 @@ class SwarmParams(Struct, frozen=True):
     relay_parts: int = 80
     """A relayed run is at most size / (this * ceil(log2(N+1))): then the last hops cost 1.25 % (Mundinger)."""
     sparing_parts: int = 8
-    """Replaces it for small differences, whatever the rate. The link is then nearly idle, and a run costs 2 CPU ms."""
+    """Replaces `relay_parts` for small differences. The link is then nearly idle, and a run costs 2 CPU ms."""
 
     # -- depth of queues
     queue_s: float = 0.01

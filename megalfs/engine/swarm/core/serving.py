@@ -34,7 +34,6 @@ class Serving:
         self._granted = 0
         self._requested: dict[PeerId, deque[Run]] = {}  # each peer's last requests
         self._progress_at: dict[PeerId, float] = {}  # each peer's last announcement
-        """Whether granting goes on while the leechers feed each other."""
         self.is_granting = False
         self.rate = Meter(now)
         self.due: float | None = None
