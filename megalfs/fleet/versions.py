@@ -140,6 +140,11 @@ class _Heard(Struct):
     labels: dict[Oid, set[str]] = {}
     withdrawn: set[str] = set()
 
+    def remarks_of(self, oid: Oid) -> list[Remark]:
+        """A version's remarks, newest first."""
+        same = sorted(self.signings[oid], reverse=True)
+        return [self.remarks[key, seq] for seq, key in same if (key, seq) in self.remarks]
+
 
 async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, Any]:
     """The versions whose oids begin with a prefix, newest first, as a JSON object."""
@@ -179,7 +184,7 @@ async def versions_of(node: PeerNode, name: str, prefix: str = "") -> dict[str, 
     found = []
     for version in (*asked, *(_unasked(node, each, heard, last) for each in stored)):
         if version.oid in saved:
-            found.append(_of_stored(version, saved[version.oid]))
+            found.append(_of_stored(version, saved[version.oid], heard))
         elif version.oid in buckets:
             found.append(
                 replace(
@@ -255,12 +260,14 @@ async def _add_labels(node: PeerNode, heard: _Heard, holders: NameHolders) -> No
         await asyncio.gather(*(add(*each) for each in some))
 
 
-def _of_stored(version: NameVersion, saved: Counted) -> NameVersion:
+def _of_stored(version: NameVersion, saved: Counted, heard: _Heard) -> NameVersion:
+    """An upload keeps its author, also if another member has signed it again."""
+    remarks = heard.remarks_of(Oid.parse(version.oid)) if saved.upload else []
     return replace(
         version,
         storage="stored",
         size=saved.size,
-        by=version.by if saved.upload and version.by else saved.by,
+        by=next((each.by for each in remarks if each.seq == saved.seq), saved.by),
         machines=saved.machines,
         copies=saved.copies,
         wanted=saved.wanted,
@@ -326,8 +333,7 @@ async def _version(node: PeerNode, signed: SignedName, heard: _Heard, last: Sign
 def _unasked(node: PeerNode, signed: SignedName, heard: _Heard, last: SignedName | None) -> NameVersion:
     """What the records and remarks say of a version."""
     record = signed.record
-    same = sorted(heard.signings[record.oid], reverse=True)
-    remarks = [heard.remarks[key, seq] for seq, key in same if (key, seq) in heard.remarks]
+    remarks = heard.remarks_of(record.oid)
     by = "the operator" if signed.key == node.settings.operator_key else heard.machines.get(signed.key, "")
     labels = {each.label for each in remarks if each.label} | heard.labels.get(record.oid, set())
     return NameVersion(

@@ -63,7 +63,9 @@ def test_every_member_uploads_to_a_shared_owner(lan):
     ann.ok(f"megalfs label acme/m@{next(iter(commits))[:12]} v1")
     assert "would ignore" in bob.run(hub_client("upload(2)")).err
     assert ann.run("megalfs cluster owner 'acme/*' --shared").code, "she is no operator"
+    authors = [each["by"] for each in versions(ann).values()]
     assert laptop.ok("megalfs cluster owner 'acme/*' --shared").out == "acme/m\n"
+    assert [each["by"] for each in versions(ann).values()] == authors, "the operator has only signed again"
     load(bob, {"main": 1, "v1": 0})
     commits |= {upload(bob, 2): 2, upload(ann, 3): 3}
     load(bob, commits | {"main": 3, "v1": 0})
