@@ -72,7 +72,7 @@ def run_verify(context: Context) -> int:
         others = len(bad) - 1
         raise IntegrityError(
             f"{str(changed[0])!r} no longer holds what was published{f', nor do {others} others' if others else ''}",
-            hint="they are not served; pull fetches the blob again, publish offers the new bytes",
+            hint="megalfs pull --force restores changed files; megalfs publish offers their new bytes",
         )
     if damaged:
         fault = "differs from its stored hash" if os.path.lexists(damaged[0].real) else "is missing"
