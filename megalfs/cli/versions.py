@@ -304,5 +304,5 @@ def _await_channel(context: Context, rollout: Rollout) -> None:
     if not rollout.done:
         raise NotFoundError(
             f"no machine follows {channel}",
-            hint=f'set keep = ["{channel}"] on some machines, or use keep --on',
+            hint=f'set keep = ["{channel}"] on some machines, or use megalfs keep --on',
         )

@@ -35,7 +35,9 @@ def test_a_rollout_stops_at_a_failing_hook_and_goes_on_with_a_good_version(lan: 
     wait_until(lambda: leads_to(canary) == leads_to(gpu) == first, "both have the first version")
 
     bad = publish(store, 2, "m@canary")
-    assert "no machine follows" in store.run("megalfs rollout m@canary --wait 0").err
+    refused = store.run("megalfs rollout m@canary --wait 0").err
+    assert "no machine follows" in refused
+    assert "megalfs keep --on" in refused
     configure(canary, keep=["m@canary"], keep_dir=str(canary.home / "models"), **keeps)
     os.kill(warm.pid_of(nodes["canary"].process), signal.SIGHUP)
     wait_until(lambda: "m@canary" in head.run("megalfs fleet").out, "the reload took effect")
