@@ -85,7 +85,7 @@ class _StreamQueue(Queue):
             with suppress(RuntimeError):  # CUDA reports the error once more, at the next kernel
                 torch.ones(1, device=self._device)
             return super().pin(memory)
-        return lambda: runtime.cudaHostUnregister(address)
+        return lambda: self.run(partial(runtime.cudaHostUnregister, address))
 
     def upload(self, target: Any, at: int, source: np.ndarray) -> None:
         self.copy(target[at : at + len(source)], torch.from_numpy(source))
@@ -95,7 +95,10 @@ class _StreamQueue(Queue):
             self.run(partial(target.copy_, source, non_blocking=True))
 
     def mark(self) -> Callable[[], None]:
-        wait: Callable[[], None] = self._stream.record_event().synchronize
+        # In torch 2.14, a thread that frees a `torch.Event` opens a context on its current GPU, which is the first.
+        event = torch.get_device_module(self._device).Event()
+        self.run(event.record)
+        wait: Callable[[], None] = event.synchronize
         return wait
 
     def run[T](self, work: Callable[[], T]) -> T:

@@ -33,10 +33,13 @@ class StagingBuffer:
         self._memory = np.empty(0, np.uint8)
         self._is_pinned = False
         self._held = ExitStack()
+        self._mapper_pid = 0
         weakref.finalize(self, _release, self._held, os.getpid()).atexit = False
 
     def fill(self, values: Values, wanted: Sequence[Tensor]) -> dict[str, np.ndarray] | None:
         """Copies tensors, and returns the bytes of each. Returns None if the machine has no memory to spare."""
+        if self._is_inherited():
+            return None
         wanted = [each for each in wanted if each.length]
         *starts, size = accumulate((-(-each.length // ALIGNMENT) * ALIGNMENT for each in wanted), initial=0)
         if size > len(self._memory) and not self._grow(size):
@@ -54,13 +57,17 @@ class StagingBuffer:
             values.wait()
         return copies
 
+    def _is_inherited(self) -> bool:
+        """A forked process lacks the pages, and shares the lock with its parent."""
+        return len(self._memory) > 0 and self._mapper_pid != os.getpid()
+
     def _grow(self, size: int) -> bool:
         self.close()
         try:
             self._held.callback(os.close, fd := os.open(SHARED_DIRECTORY, os.O_RDONLY | os.O_CLOEXEC))
             self._held.callback(unlock_bytes, fd)
             if _claim(fd, size):
-                self._memory = _mapped(size)
+                self._memory, self._mapper_pid = _mapped(size), os.getpid()
                 return True
         except OSError:  # a sandbox without that directory, or a limit on memory: the caller streams
             pass
@@ -69,6 +76,8 @@ class StagingBuffer:
 
     def close(self) -> None:
         """Gives the memory back. A later `fill` takes it again."""
+        if self._is_inherited():
+            return
         self._held.close()
         self._memory, self._is_pinned = np.empty(0, np.uint8), False
 

@@ -1,5 +1,7 @@
 """The buffers of a machine's trainers share a quarter of its memory."""
 
+import multiprocessing
+
 import numpy as np
 import pytest
 
@@ -40,6 +42,20 @@ def test_a_buffer_is_used_again_and_grows():
 def test_a_forgotten_buffer_gives_its_share_back():
     assert fill(staging.StagingBuffer(), 900) is not None
     assert fill(staging.StagingBuffer(), 900) is not None
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_forked_process_streams_and_leaves_the_share_to_its_parent():
+    def in_child():
+        assert fill(buffer, 900) is None
+        buffer.close()
+
+    buffer = staging.StagingBuffer()
+    assert fill(buffer, 900) is not None
+    (child := multiprocessing.get_context("fork").Process(target=in_child)).start()
+    child.join()
+    assert child.exitcode == 0
+    assert fill(staging.StagingBuffer(), 900) is None
 
 
 def test_a_machine_without_the_shared_directory_streams(monkeypatch, tmp_path):

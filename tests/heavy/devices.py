@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -270,6 +270,33 @@ def test_threads_that_share_a_queue_get_their_own_streams_back(monkeypatch):
 
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(streams, "ab")) == [(shared, "a"), (shared, "b")]
+
+
+def test_cuda_is_called_only_on_the_queues_own_gpu(monkeypatch):
+    """A call on another GPU takes hundreds of megabytes there, for a context."""
+    current, calls = SimpleNamespace(index=0), []
+
+    @contextmanager
+    def device_index(index):
+        current.index = index
+        yield
+        current.index = 0
+
+    def call(*_):
+        calls.append(current.index)
+        return 0
+
+    stream = SimpleNamespace(device=torch.device("cuda:1"))
+    runtime = SimpleNamespace(cudaHostRegister=call, cudaHostUnregister=call)
+    monkeypatch.setattr(torch.accelerator, "device_index", device_index)
+    monkeypatch.setattr(torch.accelerator, "current_stream", lambda *_: stream)
+    monkeypatch.setattr(torch.accelerator, "set_stream", lambda _: None)
+    monkeypatch.setattr(torch.cuda, "Event", lambda: SimpleNamespace(record=call, synchronize=lambda: None))
+    monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
+    queue = devices.queue_of("cuda:1")
+    queue.mark()()
+    queue.pin(torch.zeros(3).numpy())()
+    assert calls == [1, 1, 1]
 
 
 def test_the_index_in_the_cache_of_the_hubs_clients_is_verified_by_its_git_id():
