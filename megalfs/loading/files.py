@@ -36,6 +36,7 @@ StrPath = str | os.PathLike[str]
 
 INDEX, SINGLE = "model.safetensors.index.json", "model.safetensors"
 ASK_S_MAX = 300.0  # the node first hashes the whole file, to see whether it is damaged
+COMPARED_BYTES = 4 << 20
 REMEDY = "megalfs publish DIR vouches for your own files; megalfs keep or pull brings those of others"
 
 
@@ -98,12 +99,27 @@ class ProvenFile:
                 raise
             return partial(post_machine, settings_with())  # a server is often another user than the node
 
-    def head(self, size: int) -> memoryview:
-        """At least this many of the first bytes, or all."""
-        _, count = self.manifest.chunks_covering(0, min(size, self.manifest.size))
-        memory = memoryview(bytearray(self.manifest.run_extent(0, count)[1]))
-        self.fill(0, count, memory)
-        return memory
+    def read(self, offset: int, length: int) -> memoryview:
+        """Verified bytes. They are fewer at the end of the file."""
+        first, count = self.manifest.chunks_covering(offset, min(length, self.manifest.size - offset))
+        start, size = self.manifest.run_extent(first, count)
+        self.fill(first, count, memory := memoryview(bytearray(size)))
+        return memory[offset - start :][:length]
+
+    def _ids(self, tensor: Tensor) -> tuple[int, bytes]:
+        """The chunks of a tensor, and where it begins in them."""
+        first, count = self.manifest.chunks_covering(tensor.offset, tensor.length)
+        return tensor.offset - int(self.manifest.offsets[first]), self.manifest.blake3[first:][
+            :count
+        ].tobytes()
+
+    def is_equal(self, ours: Tensor, other: ProvenFile, theirs: Tensor) -> bool:
+        """Whether two tensors of one length have the same bytes. Nothing is read if they have the same chunks."""
+        steps = ((at, min(COMPARED_BYTES, ours.length - at)) for at in range(0, ours.length, COMPARED_BYTES))
+        return self._ids(ours) == other._ids(theirs) or all(
+            bytes(self.read(ours.offset + at, size)) == bytes(other.read(theirs.offset + at, size))
+            for at, size in steps
+        )
 
     @cached_property
     def tensors(self) -> Sequence[Tensor]:
@@ -111,7 +127,7 @@ class ProvenFile:
         reading: Layout | NeedMore = NeedMore(safetensors.PROBE_BYTES)
         try:
             while isinstance(reading, NeedMore):
-                if not safetensors.is_safetensors(prefix := self.head(reading.prefix_bytes)):
+                if not safetensors.is_safetensors(prefix := self.read(0, reading.prefix_bytes)):
                     raise Refused("no header")
                 reading = safetensors.read(prefix, self.manifest.size, is_for_chunks=False)  # type: ignore[assignment]
         except Refused as error:
@@ -156,7 +172,7 @@ class Opener:
         """The shard of each tensor."""
         [file] = self.files([index])
         try:
-            return msgspec.json.decode(file.head(file.manifest.size), type=_Index).weight_map
+            return msgspec.json.decode(file.read(0, file.manifest.size), type=_Index).weight_map
         except msgspec.MsgspecError as error:
             raise UsageError(f"{str(index)!r} is no index of shards: {error}") from None
 

@@ -12,11 +12,12 @@ from megalfs.engine.formats.layout import Tensor
 from megalfs.engine.formats.state_dict import describe, has_dtensors, unwrapped
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.loading.files import ProvenFile
-from megalfs.loading.places import LiveTensor, torch_form
+from megalfs.loading.places import LiveTensor, torch_form, with_short_rows
 from megalfs.loading.ring import moved
 from megalfs.loading.saved_names import Saved, layouts_of
 
 SHOWN_MAX = 3
+UNFIT = "the files do not fit the model, which is unchanged"
 MIXED = "the model now mixes old and new weights, so load it again before you use it"
 
 
@@ -33,15 +34,21 @@ def fill(
     """Raises UsageError if the model does not fit, and leaves it unchanged then."""
     given = {each.name: each for _, some in chosen for each in some}
     tensors, optional, faults = _live_tensors(model), _optional(model), []
-    for layout in layouts_of(model, tensors):
+    # With `include=`, a wrong layout may fit too, since it takes all the chosen tensors for a surplus.
+    for layout in sorted(layouts_of(model, tensors), key=lambda each: len(given.keys() - each.keys())):
         wanted = {name: each for name, each in layout.items() if is_wanted(name)}
         if not (found := list(_faults(wanted, given, optional))):
-            _write(_places(chosen, _once_each(wanted, given)))
+            written = _once_each(wanted, chosen)
+            # Autograd notices no write through numpy, and would compute an older pass's gradients with new weights.
+            torch.autograd.graph.increment_version(
+                view for each in written.values() for view in each.views or ()
+            )
+            _write(_places(chosen, written))
             return
         faults.append(found)
     fewest = min(faults, key=len)
     more = f", and {len(fewest) - SHOWN_MAX} more" if len(fewest) > SHOWN_MAX else ""
-    text = f"the files do not fit the model, which is unchanged: {'; '.join(fewest[:SHOWN_MAX])}{more}"
+    text = f"{UNFIT}: {'; '.join(fewest[:SHOWN_MAX])}{more}"
     raise UsageError(text, hint="include= loads a part")
 
 
@@ -59,7 +66,8 @@ def _live_tensors(model: Any) -> dict[str, Any]:
         if torch.nn.parameter.is_lazy(each):
             raise UsageError(f"{name!r} is lazy, and has no shape yet", hint="run the model once")
         if each.is_meta:
-            raise UsageError(f"{name!r} is on the meta device", hint="give the model memory with to_empty")
+            hint = "make the model on a real device; to_empty leaves garbage in buffers that files lack"
+            raise UsageError(f"{name!r} is on the meta device", hint=hint)
         describe(name, each)
     if not isinstance(model, Mapping):
         own = {each.untyped_storage().data_ptr() for each in (*model.parameters(), *model.buffers())}
@@ -114,9 +122,18 @@ def _can_cast(source: Any, target: Any) -> bool:
     return source == target or "float4" not in f"{source} {target}"
 
 
-def _once_each(wanted: Mapping[str, Saved], given: Mapping[str, Tensor]) -> dict[str, Saved]:
-    """Of tied weights, only the last is read, which is the one that `load_state_dict` leaves."""
+def _once_each(
+    wanted: Mapping[str, Saved], chosen: Sequence[tuple[ProvenFile, Sequence[Tensor]]]
+) -> dict[str, Saved]:
+    """Of tied weights, only the last is copied, as `load_state_dict` leaves it. Raises UsageError if they differ."""
+    given = {each.name: (file, each) for file, some in chosen for each in some}
     last = {each.memory: name for name, each in wanted.items() if name in given}
+    for name, (file, tensor) in given.items():
+        if name in wanted and (twin := last[wanted[name].memory]) != name:
+            other, theirs = given[twin]
+            if tensor.dtype == theirs.dtype and not file.is_equal(tensor, other, theirs):
+                text = f"{UNFIT}: it ties {name!r} to {twin!r}, and they differ in the files"
+                raise UsageError(text, hint="untie them, as tie_word_embeddings=False does")
     return {name: wanted[name] for name in last.values()}
 
 
@@ -127,7 +144,7 @@ def _places(
 
     def places_of(tensor: Tensor) -> Iterable[LiveTensor]:
         offset, (dtype, _) = tensor.offset, torch_form(tensor)
-        for view in wanted[tensor.name].views or ():
+        for view in with_short_rows(wanted[tensor.name].views or ()):
             if view.device not in queues:
                 queues[view.device] = queue_of(view.device)
             if view.numel():

@@ -1,5 +1,6 @@
 """The two kinds of places for the ring: a new tensor, and a part of a tensor that exists."""
 
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -9,6 +10,8 @@ from megalfs.engine.formats.layout import Tensor
 from megalfs.engine.formats.state_dict import type_name
 from megalfs.errors import UsageError
 from megalfs.loading.blocks import Span
+
+ROW_BYTES_MAX = 1 << 20
 
 
 def torch_form(tensor: Tensor) -> tuple[Any, tuple[int, ...]]:
@@ -46,13 +49,22 @@ class NewTensor:
         return tensor
 
 
+def with_short_rows(views: Iterable[Any]) -> Iterator[Any]:
+    """Takes views with long rows apart. Every buffer of the ring would need room for one, such as a whole expert."""
+    for view in views:
+        if view.is_contiguous() or view.nbytes <= ROW_BYTES_MAX * len(view):
+            yield view
+        else:
+            yield from with_short_rows(view.unbind())
+
+
 class LiveTensor:
     """A view of a model's tensor. It may have another type than the file's numbers, and any strides."""
 
     def __init__(self, view: Any, dtype: Any, offset: int, queue: device.Queue) -> None:
         self.queue, self._dtype = queue, dtype
         length = view.numel() * dtype.itemsize
-        self._is_raw = view.dtype == dtype and view.is_contiguous()
+        self._is_raw = view.dtype == dtype and view.is_contiguous() and not (view.is_conj() or view.is_neg())
         if self._is_raw:
             self._rows, self.span = device.as_bytes(view), Span(offset, length)
         else:

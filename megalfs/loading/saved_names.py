@@ -46,6 +46,9 @@ def layouts_of(model: Any, tensors: Mapping[str, Any]) -> Iterator[dict[str, Sav
         yield (saved := _traced(inner, tensors))
         yield {name.removeprefix(f"{inner.base_model_prefix}."): each for name, each in saved.items()}
     yield own
+    if not isinstance(model, Mapping):  # `save_file(model.state_dict())` keeps the prefixes of wrappers
+        wrapped = (name for name, each in model.state_dict().items() if isinstance(each, torch.Tensor))
+        yield dict(zip(wrapped, own.values(), strict=True))
 
 
 def _traced(model: Any, tensors: Mapping[str, Any]) -> dict[str, Saved]:

@@ -241,6 +241,47 @@ def test_damage_never_reaches_the_model_and_the_error_says_that_it_is_mixed(devi
     assert model["w"].unique().tolist() == [0, 1]
 
 
+@pytest.mark.parametrize("rows", [3, 3000])
+def test_a_tied_model_refuses_files_in_which_the_two_differ(rows):
+    weight, model = torch.rand(rows, 500), dict.fromkeys("ab", torch.zeros(rows, 500))
+    (changed := weight.clone())[-1, -1] += 1
+    with pytest.raises(megalfs.UsageError, match="unchanged: it ties 'a' to 'b'"):
+        megalfs.load(published({"a": weight, "b": changed}), into=model)
+    assert not model["a"].any()
+    assert torch.equal(megalfs.load(published({"a": weight, "b": weight.clone()}), into=model)["a"], weight)
+
+
+def test_long_rows_of_a_transposed_tensor_need_no_large_buffers(device, monkeypatch):
+    sizes, made = [], ring._Ring.__init__
+    monkeypatch.setattr(ring._Ring, "__init__", lambda *args: sizes.append(args[2]) or made(*args))
+    tensors = {"experts": torch.rand(2, 1500, 1000), "complex": torch.rand(3, dtype=torch.complex64)}
+    model = {
+        "experts": torch.zeros(2, 1000, 1500, device=device).mT,
+        "complex": torch.zeros(3, dtype=torch.complex64, device=device).conj(),
+    }
+    megalfs.load(published(tensors), into=model)
+    assert all(torch.equal(model[name].cpu(), each) for name, each in tensors.items())
+    assert max(sizes) < 2 << 20
+
+
+def test_a_wrapped_model_takes_its_own_state_dict_and_autograd_notices():
+    saved, model = torch.compile(torch.nn.Linear(3, 3)), torch.nn.Linear(3, 3)
+    loss = model(torch.ones(3, requires_grad=True)).sum()
+    megalfs.load(published(saved.state_dict()), into=torch.compile(model))
+    assert torch.equal(model.weight, saved.weight)
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        loss.backward()
+
+
+def test_a_chosen_tensor_is_not_taken_for_a_surplus():
+    """GPT-2 ignores the pattern "attn.bias", and its files lack the prefix "transformer."."""
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=8, n_head=2, n_layer=1))
+    megalfs.load(
+        published({"h.0.attn.c_attn.bias": torch.ones(24)}), into=model, include="h.0.attn.c_attn.bias"
+    )
+    assert model.transformer.h[0].attn.c_attn.bias.all()
+
+
 def test_a_model_without_memory_is_refused():
     path = published({"weight": torch.ones(2, 2)})
     with pytest.raises(megalfs.UsageError, match="meta device"):
