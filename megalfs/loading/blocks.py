@@ -34,7 +34,7 @@ class Block(Struct, frozen=True):
 
 
 def blocks_of(manifest: Manifest, spans: Sequence[Span], size_max: int) -> Iterator[Block]:
-    """Blocks of about `size_max` bytes, for spans in the order of the file. Only wanted chunks are in a block.
+    """Blocks of about `size_max` bytes, in the order of the spans. Only wanted chunks are in a block.
 
     A chunk is in two blocks if a unit crosses its border.
     """

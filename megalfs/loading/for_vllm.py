@@ -7,8 +7,11 @@ tensor arrives unverified.
 
 import copy
 import logging
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -37,9 +40,14 @@ def _loader_class(default_loader: Any) -> type:
         def __init__(self, load_config: Any) -> None:
             own = copy.copy(load_config)
             own.load_format, own.model_loader_extra_config = "auto", dict(own.model_loader_extra_config)
-            self._device = own.model_loader_extra_config.pop("device", None)
+            self._device = own.model_loader_extra_config.pop("device", getattr(own, "device", None))
             own.model_loader_extra_config.pop("enable_multithread_load", None)  # ours always has threads
             super().__init__(own)
+
+        def get_all_weights(self, *args: Any, **options: Any) -> Iterator[Any]:
+            """Refuses files at once. A reload takes the running model apart before it asks for the first tensor."""
+            weights = super().get_all_weights(*args, **options)
+            return _chained(list(islice(weights, 1)), weights)
 
         def _get_weights_iterator(self, source: Any) -> Any:
             calls = []
@@ -66,7 +74,19 @@ def _loader_class(default_loader: Any) -> type:
     return MegalfsLoader
 
 
+def _chained(first: list[Any], others: Iterator[Any]) -> Iterator[Any]:
+    """Unlike `itertools.chain`, it forgets the first tensor, and closes the others when it is closed."""
+    if first:
+        yield first.pop()
+    yield from others
+
+
+def _natural_order(path: Path) -> list[int | str]:
+    return [int(each) if each.isdecimal() else each for each in re.split(r"(\d+)", path.name)]
+
+
 def _tensors(files: Sequence[str], experts: set[int] | None, device: str | None) -> Iterator[tuple[str, Any]]:
+    """In vLLM's own order. Of equal names the last counts, and a reload holds each layer until it is whole."""
     from vllm.platforms import current_platform
 
     from megalfs.loading.files import Opener
@@ -80,6 +100,9 @@ def _tensors(files: Sequence[str], experts: set[int] | None, device: str | None)
         return not should_skip_weight(name, experts)
 
     with ExitStack() as stack:
-        opened = Opener(stack, None).files(sorted(map(Path, files)))
-        chosen = [(file, [each for each in file.tensors if is_wanted(each.name)]) for file in opened]
+        opened = Opener(stack, None).files(sorted(map(Path, files), key=_natural_order))
+        chosen = [
+            (file, sorted((each for each in file.tensors if is_wanted(each.name)), key=attrgetter("name")))
+            for file in opened
+        ]
         yield from new_tensors(chosen, device or ("cuda" if current_platform.is_cuda_alike() else "cpu"))

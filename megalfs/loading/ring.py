@@ -96,7 +96,7 @@ class _Ring(threading.local):
 
 
 def moved[P: Place](files: Sequence[tuple[ProvenFile, Sequence[P]]]) -> Generator[P]:
-    """Fills places, and yields each when its device has all its bytes. Those of a file are in its order.
+    """Fills places, and yields each in their order, when its device has all its bytes.
 
     When it ends or is closed, no copy runs any more.
     """

@@ -1,7 +1,9 @@
 """Runs the official vLLM with `--load-format megalfs`. Plain torch stands in for the CPU kernels that it lacks."""
 
 import os
+import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -42,10 +44,41 @@ def main():
     assert generated() == first
     server.collective_rpc("reload_weights", kwargs={"weights_path": "second"})
     assert generated() == second != first
+    shutil.copytree("first", "unknown")
+    with pytest.raises(megalfs.UsageError, match="no manifest"):
+        server.collective_rpc("reload_weights", kwargs={"weights_path": "unknown"})
+    assert generated() == second
     with max(Path("damaged").glob("*.safetensors")).open("r+b") as file:
         os.pwrite(file.fileno(), b"flip", 100_000)
     with pytest.raises(megalfs.IntegrityError):
         server.collective_rpc("reload_weights", kwargs={"weights_path": "damaged"})
+    server.collective_rpc("reload_weights", kwargs={"weights_path": "first"})
+    assert generated() == first
+    check_order()
+
+
+def check_order():
+    """The same tensors as vLLM's own loader yields, in its order, also with a filter of experts."""
+    from safetensors.torch import save_file
+    from vllm.config.load import LoadConfig
+    from vllm.model_executor.model_loader import get_model_loader
+
+    Path("mixed").mkdir()
+    for number in (2, 10):
+        tensors = {"norm": torch.full((3,), number)}
+        for expert in range(3):
+            tensors[f"mlp.experts.{expert}.up_proj.weight"] = torch.rand(300, 500).to(torch.float8_e4m3fn)
+            tensors[f"mlp.experts.{expert}.up_proj.weight_scale"] = torch.rand(3)
+        save_file(tensors, f"mixed/model-{number}.safetensors")
+    megalfs.publish("mixed")
+
+    def yielded(load_format):
+        loader = get_model_loader(LoadConfig(load_format=load_format))
+        loader.local_expert_ids = {0, 2}
+        weights = loader.get_all_weights(SimpleNamespace(model="mixed", revision=None), None)
+        return [(name, each.float().tolist()) for name, each in weights]
+
+    assert yielded("megalfs") == yielded("auto")
 
 
 def register():
