@@ -94,7 +94,7 @@ class ProvenFile:
         try:
             root = Root.open(root_of(self._root), create=False)
             return partial(post_node, root, running_node(root))
-        except NotFoundError:
+        except MegalfsError:  # the root has no node, is absent, or is another user's
             if self._root is not None:
                 raise
             return partial(post_machine, settings_with())  # a server is often another user than the node
@@ -189,7 +189,7 @@ class Opener:
         """The work that finds a manifest. It hashes a file of which only the SHA-256 is known."""
         with map_os_errors(f"cannot read {str(path)!r}"):
             size = path.stat().st_size
-        store, beside = self._store, manifest_beside(path)
+        store, beside = self._store, manifest_beside(path) or manifest_beside(real_path(path))
         # A copy of a kept version may have been overwritten, and then published.
         if beside is not None and (store is None or store.oid_at(path) in (None, beside.oid)):
             return 0, lambda _: beside

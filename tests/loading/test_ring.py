@@ -13,7 +13,7 @@ from processes import environment, wait_until
 from safetensors.numpy import save_file
 
 import megalfs
-from megalfs.loading import ring
+from megalfs.loading import files, ring
 from megalfs.loading.blocks import Span, blocks_of
 from megalfs.loading.files import INDEX, Opener
 from megalfs.loading.named import version_of
@@ -200,12 +200,33 @@ def test_a_kept_version_needs_no_root_and_its_damage_comes_from_another_machine(
         version_of("m", peer=ann.address, tracker=(), key=ann.key, root="gpu") as path,
     ):
         assert loaded(path, "nobody") == expected()
+        Path("link.safetensors").symlink_to(path / model.name)
+        assert loaded("link.safetensors", "nobody") == expected()
         assert megalfs.publish(path, root="other").oid == megalfs.publish("model", root="ann").oid
         for offset in (20, 2_000_000, 8_000_000):
             flip(path / model.name, offset)
         assert loaded(path, "gpu") == expected()
         assert "the damaged parts come from another copy" in caplog.text
         wait_until(lambda: (path / model.name).read_bytes() == model.read_bytes(), "the file is repaired")
+
+
+def test_a_user_who_cannot_open_the_root_asks_the_machines_node(model, monkeypatch):
+    def open_root(*_, **__):
+        raise megalfs.UsageError("cannot use the root: permission denied")
+
+    def post_machine(*_, **__):
+        raise megalfs.TemporaryError("the machine's node was asked")
+
+    with ExitStack() as stack:
+        [file] = Opener(stack, "ann").files([model])
+        monkeypatch.setattr(files.Root, "open", open_root)
+        monkeypatch.setattr(files, "post_machine", post_machine)
+        flip(model, 20)
+        with (
+            closing(files.ProvenFile(file.path, file.manifest, None)) as rootless,
+            pytest.raises(megalfs.IntegrityError, match="node was asked"),
+        ):
+            rootless.read(0, 8)
 
 
 def test_a_pulled_file_that_was_written_to_is_not_taken_for_damage(model):
