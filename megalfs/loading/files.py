@@ -109,9 +109,8 @@ class ProvenFile:
     def _ids(self, tensor: Tensor) -> tuple[int, bytes]:
         """The chunks of a tensor, and where it begins in them."""
         first, count = self.manifest.chunks_covering(tensor.offset, tensor.length)
-        return tensor.offset - int(self.manifest.offsets[first]), self.manifest.blake3[first:][
-            :count
-        ].tobytes()
+        ids = self.manifest.blake3[first : first + count].tobytes()
+        return tensor.offset - int(self.manifest.offsets[first]), ids
 
     def is_equal(self, ours: Tensor, other: ProvenFile, theirs: Tensor) -> bool:
         """Whether two tensors of one length have the same bytes. Nothing is read if they have the same chunks."""

@@ -131,7 +131,7 @@ def _once_each(
     for name, (file, tensor) in given.items():
         if name in wanted and (twin := last[wanted[name].memory]) != name:
             other, theirs = given[twin]
-            if tensor.dtype == theirs.dtype and not file.is_equal(tensor, other, theirs):
+            if tensor.dtype != theirs.dtype or not file.is_equal(tensor, other, theirs):
                 text = f"{UNFIT}: it ties {name!r} to {twin!r}, and they differ in the files"
                 raise UsageError(text, hint="untie them, as tie_word_embeddings=False does")
     return {name: wanted[name] for name in last.values()}

@@ -245,8 +245,9 @@ def test_damage_never_reaches_the_model_and_the_error_says_that_it_is_mixed(devi
 def test_a_tied_model_refuses_files_in_which_the_two_differ(rows):
     weight, model = torch.rand(rows, 500), dict.fromkeys("ab", torch.zeros(rows, 500))
     (changed := weight.clone())[-1, -1] += 1
-    with pytest.raises(megalfs.UsageError, match="unchanged: it ties 'a' to 'b'"):
-        megalfs.load(published({"a": weight, "b": changed}), into=model)
+    for other in (changed, changed.double()):
+        with pytest.raises(megalfs.UsageError, match="unchanged: it ties 'a' to 'b'"):
+            megalfs.load(published({"a": weight, "b": other}), into=model)
     assert not model["a"].any()
     assert torch.equal(megalfs.load(published({"a": weight, "b": weight.clone()}), into=model)["a"], weight)
 
