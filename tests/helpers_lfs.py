@@ -54,8 +54,6 @@ class Person(Megalfs):
             "GIT_TERMINAL_PROMPT": "0",
             "GIT_LFS_FORCE_PROGRESS": "1",
             "MEGALFS_ROOT": str(self.root),
-            "MEGALFS_LISTEN": "127.0.0.1:0",
-            "MEGALFS_DISCOVER": "false",
             **(environ or {}),
         }
         (directory / ".gitconfig").write_text(GIT_CONFIG)

@@ -49,6 +49,7 @@ def environment(home: Path, more: Mapping[str, str] | None = None) -> dict[str, 
     }
     kept |= {"HOME": str(home), "XDG_CONFIG_HOME": str(home / ".config"), "NO_PROXY": "*"}
     kept["MEGALFS_DISCOVER"] = "false"  # no multicast; the test of the LAN asks for it, on loopback
+    kept["MEGALFS_LISTEN"] = "127.0.0.1:0"  # else a link names the default port, which another test may take
     kept["MEGALFS_KEEP_LOAD_WAIT"] = "0s"  # tests read kept files to see when the path has moved
     kept["MEGALFS_HUB_UPSTREAM"] = ""  # tests have their own: stand_in_hub.py
     programs = Path((more or {}).get("PYTHONPATH", REPOSITORY), "bin")  # an installed release has its own

@@ -52,7 +52,7 @@ def test_the_examples_of_the_page_work(tmp_path: Path) -> None:
     (tmp_path / "weights").mkdir()
     for name in ("a.bin", "b.bin"):
         (tmp_path / "weights" / name).write_bytes(name.encode() * 100_000)
-    environ = environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:0"})
+    environ = environment(tmp_path)
     done = subprocess.run(
         [sys.executable, program], cwd=tmp_path, env=environ, capture_output=True, text=True, check=False
     )

@@ -162,7 +162,7 @@ def test_a_fork_at_any_moment_keeps_no_lock(home, monkeypatch):
 def test_a_root_names_a_running_node_until_the_last_one_closes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closed: int
 ) -> None:
-    for name, value in environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:0"}).items():
+    for name, value in environment(tmp_path).items():
         monkeypatch.setenv(name, value)
     root = Root.open(tmp_path / "root", create=True)
     with megalfs.Node(root=root.path) as first, megalfs.Node(root=root.path) as second:

@@ -283,7 +283,6 @@ def test_publish_json(megalfs: Megalfs, model: Path) -> None:
 
 
 def test_publish_prints_the_link_alone_on_stdout(megalfs: Megalfs, model: Path) -> None:
-    megalfs.environ["MEGALFS_LISTEN"] = "127.0.0.1:0"  # a link has the default port only while that is free
     done = megalfs.ok("publish", model)
     link = str(megalfs.ok("publish", model, "--json").records[0]["link"])
     assert done.out == re.sub(",(size|manifest)=[^,]*", "", link) + "\n"

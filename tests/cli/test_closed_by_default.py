@@ -187,7 +187,7 @@ def test_doctor_names_a_tracker_that_lacks_the_secret(new_member, new_node):
 def test_a_redirected_ticket_is_readable_only_by_its_user(megalfs):
     ticket = Path(megalfs.directory, "ticket")
     subprocess.run(
-        "umask 022; megalfs cluster init > ticket",
+        "umask 022; megalfs cluster init --address 127.0.0.1:7427 > ticket",
         shell=True,
         cwd=ticket.parent,
         env=megalfs.environ,

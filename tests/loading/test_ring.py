@@ -91,7 +91,7 @@ def flip(path, offset, *, keeps_time=True):
 
 @pytest.fixture
 def model(tmp_path, monkeypatch):
-    for name, value in environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:0"}).items():
+    for name, value in environment(tmp_path).items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(ring, "REMOTE_BLOCK_BYTES", 300_000)

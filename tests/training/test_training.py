@@ -29,7 +29,7 @@ STRANGER = str(SigningKey(bytes(32)).public)
 
 @pytest.fixture
 def publisher(tmp_path, monkeypatch):
-    for name, value in environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:0"}).items():
+    for name, value in environment(tmp_path).items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "start").mkdir()
@@ -221,7 +221,7 @@ def test_a_last_step_that_fails_in_the_background_fails_a_program_without_close(
         module.publish_link = fail
         module.Publisher("policy", reader="all").push({"w": numpy.ones(2)}, wait=False)
     """
-    environ = environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:0"})
+    environ = environment(tmp_path)
     argv = [sys.executable, "-c", program]
     done = subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stderr) == (1, "a step of policy is not published: it fails\n")

@@ -18,7 +18,7 @@ def alone(new_node: Callable[[str], Megalfs]) -> Megalfs:
     if subprocess.run(["unshare", "-n", "true"], capture_output=True, check=False).returncode:
         pytest.skip("no network namespace (needs root and unshare)")
     node = new_node("alone")
-    del node.environ["MEGALFS_DISCOVER"]
+    del node.environ["MEGALFS_DISCOVER"], node.environ["MEGALFS_LISTEN"]
     node.prefix = ["unshare", "-n"]
     (node.directory / "a.bin").write_bytes(CONTENT)
     return node
