@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from megalfs.engine.formats.ids import Oid
 
+FREED_BYTES_MAX = 64 << 20  # a thread frees larger files, since the kernel takes 0.2 s for each GB in memory
+
 
 class OpenBlob:
     """An open blob. Serve from `fd`, and call `check` before and after each range to detect changed bytes.
@@ -174,7 +176,8 @@ class OpenBlob:
     def _end(self) -> None:
         if self._is_closed and not self._reader_count and self.fd >= 0:
             fd, self.fd = self.fd, -1
-            if not (self.hangs() and start_daemon(os.close, fd)):
+            may_block = self.hangs() or _frees_much(fd)
+            if not (may_block and start_daemon(os.close, fd)):
                 os.close(fd)
             if self._is_counted:
                 page_cache.closed(self.path, self.stamp.size if self.stamp else 0)
@@ -184,3 +187,12 @@ class OpenBlob:
 
     def __exit__(self, *_exc: object) -> None:
         self.close()
+
+
+def _frees_much(fd: int) -> bool:
+    """Whether this is a large, deleted file, which the kernel frees when it is closed."""
+    try:
+        status = os.fstat(fd)
+    except OSError:  # on NFS: another host has deleted it
+        return False
+    return not status.st_nlink and status.st_size > FREED_BYTES_MAX
