@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -127,3 +128,7 @@ def states(keeping: Keeping) -> dict[str, str]:
 def read_from(origin: Origin, offset: int, size: int | None) -> bytes:
     """The rest of a file of `size` bytes."""
     return b"".join(map(bytes, Reader(origin, size, RateLimiter(None)).blocks(offset)))
+
+
+def on_a_loop(test):
+    return wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -111,7 +111,8 @@ class VersionFetches:
         """The error and retry time of each failed version, by path."""
         self._to_fetch: deque[Version] = deque()  # from the latest plan
         self._wanted: set[str] = set()  # the paths of that plan
-        self._room = asyncio.Lock()  # keeps two fetches from reserving the same free space
+        # Keeps two fetches from reserving the same free space. By directory, since a mount may hang.
+        self._room = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     def finishing(self) -> set[str]:
         """The paths of the fetches that may finish before a newer version is fetched."""
@@ -325,7 +326,7 @@ class VersionFetches:
         Raises:
             SpaceError: the files do not fit.
         """
-        async with self._room:
+        async with self._room[version.directory]:
             while True:
                 beside = [
                     each

@@ -12,12 +12,17 @@ from pathlib import Path
 FOLLOWED_S = 2.0  # from the use of a link until its event is read
 AHEAD_S = 3600.0  # of a link's mtime
 
-_lock = threading.Lock()  # no thread may see the access time of another's `readlink`
+_locks: dict[int, threading.Lock] = {}  # by device, since a thread may be stuck on a mount that hangs
+
+
+def _lock_of(link: Path | str) -> threading.Lock:
+    """No thread may see the access time of another's `readlink`. Raises OSError."""
+    return _locks.setdefault(os.lstat(link).st_dev, threading.Lock())
 
 
 def read_link(link: Path | str) -> str:
     """As `os.readlink`, but the link keeps its access time."""
-    with _lock:
+    with _lock_of(link):
         before, target = os.lstat(link), os.readlink(link)  # noqa: PTH115 - it runs for every kept name
         with suppress(OSError):  # the link is gone, or its mount is read-only
             if (after := os.lstat(link)).st_atime_ns != before.st_atime_ns and after.st_ino == before.st_ino:
@@ -28,12 +33,12 @@ def read_link(link: Path | str) -> str:
 def time_uses(link: Path) -> None:
     """Makes a link record the time of each use, if its mount records access times."""
     now = time.time()  # noqa: TID251 - compared with the times of files
-    with _lock, suppress(OSError):  # the link is gone, or its mount is read-only
+    with suppress(OSError), _lock_of(link):  # the link is gone, or its mount is read-only
         os.utime(link, (link.lstat().st_atime, now + AHEAD_S), follow_symlinks=False)
 
 
 def was_followed(link: Path) -> bool:
     """Whether a link has just been used, after `time_uses`."""
-    with _lock, suppress(OSError):  # the link is gone
+    with suppress(OSError), _lock_of(link):  # the link is gone
         return time.time() < link.lstat().st_atime + FOLLOWED_S  # noqa: TID251 - compared with the time of a file
     return False

@@ -78,11 +78,11 @@ class NameLinks:
 
     async def lead(self, now: float) -> None:
         """Links each name to its version, and records the names for which that fails."""
-        links = await asyncio.to_thread(without_rivals, self._plan(now).links)
+        links = await asyncio.to_thread(watched, partial(without_rivals, self._plan(now).links))
         changed, blocked = await asyncio.to_thread(watched, partial(changed_links, links))
         targets = set(filter(None, map(links.get, changed)))
         if gone := await asyncio.to_thread(
-            lambda: [each for each in targets if self._checks.is_unusable(each)]
+            watched, lambda: [each for each in targets if self._checks.is_unusable(each)]
         ):
             for version in gone:
                 self._checks.note_damage(version)

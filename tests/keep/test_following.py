@@ -2,12 +2,11 @@
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import wraps
 from pathlib import Path
 from random import Random
 
 import pytest
-from nodes import keeper, place, running, until, url, withdraw_name
+from nodes import keeper, on_a_loop, place, running, until, url, withdraw_name
 
 from megalfs.engine.names.changes import CHANGES, WantedChanges, digest_of
 from megalfs.engine.names.name_states import NO_STATE
@@ -26,10 +25,6 @@ def without_polls(monkeypatch, tmp_path):
     monkeypatch.setattr("megalfs.keep.overtaking.DESERTED_S", 0.2)
     monkeypatch.setattr("megalfs.keep.overtaking.STALLED_S", 3.0)
     monkeypatch.chdir(tmp_path)
-
-
-def on_a_loop(test):
-    return wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))
 
 
 @asynccontextmanager

@@ -2,18 +2,22 @@
 
 import asyncio
 import os
+import threading
 from collections.abc import Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
 
 import pytest
 from msgspec.structs import replace
-from nodes import keeper, publish, running
+from nodes import keeper, on_a_loop, publish, running
+from processes import READY_S_MAX
 from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
 from megalfs.engine.api import http_server
 from megalfs.engine.chunk.tree import Tree, TreeEntry
+from megalfs.engine.disk.models_disk import disk_of
 from megalfs.engine.net.threads import in_daemon_thread
 from megalfs.engine.node.local_node import check_service, post_machine
 from megalfs.engine.node.node import PeerNode
@@ -23,6 +27,7 @@ from megalfs.engine.store.blobs import Store
 from megalfs.engine.store.root import Root
 from megalfs.errors import NotFoundError, PolicyError, TemporaryError
 from megalfs.keep.core.keep import Version
+from megalfs.keep.link_uses import read_link
 from megalfs.keep.versions import KeepRecords, Need, changed_links, is_open, lead_to, remove_version
 from megalfs.syntax.hostport import HostPort
 
@@ -152,6 +157,50 @@ def test_a_node_that_restarts_during_a_request_is_a_temporary_error() -> None:
                 await in_daemon_thread(post_machine, settings, "/v1/local/keep", body=LIST)
 
     asyncio.run(run())
+
+
+# A call that is stuck on one disk holds up no name on another.
+
+
+@asynccontextmanager
+async def stuck(monkeypatch, target, real, is_stuck, work):
+    """Runs `work` until it calls `target` with a path that `is_stuck`. That call waits for the end of the block."""
+    has_entered, answers = threading.Event(), threading.Event()
+
+    def call(first, **options):
+        if is_stuck(first):
+            has_entered.set()
+            answers.wait()
+        return real(first, **options)
+
+    monkeypatch.setattr(target, call)
+    task = asyncio.create_task(work)
+    try:
+        assert await in_daemon_thread(has_entered.wait, READY_S_MAX)
+        async with asyncio.timeout(READY_S_MAX):
+            yield
+    finally:
+        answers.set()
+        await task
+
+
+@on_a_loop
+async def test_links_are_read_beside_one_that_hangs(tmp_path, monkeypatch):
+    (link := tmp_path / "link").symlink_to("version")
+    async with stuck(
+        monkeypatch, "os.readlink", os.readlink, lambda path: path == link, in_daemon_thread(read_link, link)
+    ):
+        assert await in_daemon_thread(read_link, "/proc/self/cwd") == str(Path.cwd())
+
+
+@on_a_loop
+async def test_room_is_found_beside_a_directory_that_hangs(tmp_path, monkeypatch):
+    far, near = (version_of(tmp_path / name, "m") for name in ("far", "near"))
+    async with running(tmp_path / "gpu") as node:
+        find_room = keeper(tmp_path / "cache")(node)._fetches.find_room
+        target, work = "megalfs.keep.fetches.disk_of", find_room(far, {})
+        async with stuck(monkeypatch, target, disk_of, lambda path: path.name == "far", work):
+            assert await find_room(near, {}) == (Need(), {})
 
 
 # A name never links to a version that is being removed for space.

@@ -281,7 +281,8 @@ def real_unless_hanging(path: Path, *, besides: Path | None = None) -> Path:
 def watched[T](work: Callable[[], T]) -> T:
     """Runs work that skips the paths which hang. Starts it anew if a mount begins to hang while the work uses it.
 
-    The abandoned call goes on when the mount returns, so the work must only read, and hold no lock.
+    The abandoned call goes on when the mount returns, so the work must only read. It must hold no lock that work
+    on another disk needs.
     """
     while _table.read():
         from concurrent.futures import Future, wait
