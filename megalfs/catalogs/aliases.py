@@ -13,7 +13,16 @@ from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
-from megalfs.catalogs.core.leases import PAUSE_S_MIN, VOID, Answer, Arbiter, Known, Lessee, Question
+from megalfs.catalogs.core.leases import (
+    PAUSE_S_MIN,
+    VOID,
+    Answer,
+    Arbiter,
+    Known,
+    Lessee,
+    Question,
+    uncontested,
+)
 from megalfs.catalogs.early import EarlyBytes
 from megalfs.engine.disk.key_log import key_log
 from megalfs.engine.formats.ids import Oid
@@ -224,20 +233,33 @@ class Asking:
         neighbours += await node.naming.stand_ins.members(is_cut_off=self._is_tracker_down)
         endpoints = list(dict.fromkeys([*self._sources.peers, *neighbours]))[:ASKED_MAX]
         question = self.lessee.question(node.now())
-        results = await asyncio.gather(*(self._try(endpoint, question) for endpoint in endpoints))
-        members = {
-            found[0].raw: (endpoint, found[1])
-            for endpoint, found in zip(endpoints, results, strict=True)
-            if found
-        }
+        members = await self._ask_each(endpoints, question)
         answers = [self._ask_self(question), *(answer for _, answer in members.values())]
         leasing, asked = self._leasing(answers), set(question.unknown)
         # The members may know a file that this pull has begun to want since.
         leasing = replace(leasing, unknown=[each for each in leasing.unknown if each in asked])
         if not self._serves or min([node.key.public.raw, *members]) == node.key.public.raw:
-            return [*answers, self._ask_self(leasing)]
-        last = await self._try(members[min(members)][0], leasing)
-        return [*answers, Answer() if last is None else last[1]]
+            granted = self._ask_self(leasing)
+        else:
+            found = await self._try(members[min(members)][0], leasing)
+            granted = Answer() if found is None else found[1]
+        if granted.yours:
+            claim = self.lessee.claim(node.now(), granted)
+            own = self._ask_self(claim)
+            members = await self._ask_each([endpoint for endpoint, _ in members.values()], claim)
+            granted = uncontested(granted, [own, *(answer for _, answer in members.values())])
+        return [*answers, granted]
+
+    async def _ask_each(
+        self, endpoints: Sequence[HostPort], question: Question
+    ) -> dict[bytes, tuple[HostPort, Answer]]:
+        """The members that answer, by their keys."""
+        results = await asyncio.gather(*(self._try(endpoint, question) for endpoint in endpoints))
+        return {
+            found[0].raw: (endpoint, found[1])
+            for endpoint, found in zip(endpoints, results, strict=True)
+            if found
+        }
 
     def _leasing(self, answers: Sequence[Answer]) -> Question:
         """The question for the arbiter, after those answers."""

@@ -4,6 +4,9 @@ An alias maps a foreign id to an oid. A member asks an arbiter for it, and hears
 a lease: the member reads the file, and reports its oid. Each question carries the member's whole state, so a lost
 message or a new arbiter needs no repair. Two arbiters cost only a second copy.
 
+Without a tracker, members that are still finding each other choose different arbiters. So a member *claims* a new
+lease at all that it knows, and reads only if none of them knows another reader.
+
 A file whose oid is known has a lease too, with that oid as its id. Members that start together would otherwise
 each read the source until they meet. The arbiter stores no such report.
 """
@@ -12,6 +15,7 @@ from collections.abc import Iterable, Sequence
 from typing import Annotated, Protocol
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 LEASE_S = 30.0
 LEAD_S_MIN = 1.0  # far longer than a message travels
@@ -176,6 +180,12 @@ class Arbiter:
         )
 
 
+def uncontested(granted: Answer, answers: Sequence[Answer]) -> Answer:
+    """The arbiter's answer without the leases that the `answers` to their claim contest. The next round asks again."""
+    taken = {each for answer in answers for each in (*answer.lost, *(known.id for known in answer.known))}
+    return replace(granted, yours=[each for each in granted.yours if each not in taken])
+
+
 class Lessee:
     """One pull's side. It asks the other members first, and then its arbiter for what they neither know nor read.
 
@@ -223,6 +233,11 @@ class Lessee:
             read=list(self._read.items())[-IDS_MAX:],
             port=self._port,
         )
+
+    def claim(self, now: float, granted: Answer) -> Question:
+        """The question that tells the other members of new leases."""
+        question = self.question(now)
+        return replace(question, reading=question.reading | dict.fromkeys(granted.yours, 0.0))
 
     def heard(self, answers: Sequence[Answer], now: float) -> list[bytes]:
         """Takes a round's answers. Returns the decided files: `known` has them, or this pull reads them."""
