@@ -144,6 +144,8 @@ class Opener:
     def __init__(self, stack: ExitStack, root: StrPath | None) -> None:
         self._stack, self._root = stack, root
         self._trees: dict[Path, dict[str, Oid]] = {}
+        self.listed: dict[str, str] = {}
+        """The shard of each wanted tensor, if `model_at` has followed an index."""
 
     def model_at(self, path: Path, is_wanted: Callable[[str], bool]) -> list[ProvenFile]:
         """One file, or the weights in a directory. Shards without a wanted tensor are left out."""
@@ -155,8 +157,8 @@ class Opener:
         if INDEX in names:
             places = self._places(folder / INDEX)
             if SINGLE not in names or SINGLE in places.values():
-                shards = {shard for name, shard in places.items() if is_wanted(name)}
-                return self.files([folder / each for each in sorted(shards)])
+                self.listed = {name: shard for name, shard in places.items() if is_wanted(name)}
+                return self.files([folder / each for each in sorted(set(self.listed.values()))])
             if not names.isdisjoint(places.values()):  # else the index is a left-over
                 text = f"{str(path)!r} has {SINGLE} beside shards, and loaders disagree on which to take"
                 raise UsageError(text, hint="delete the older of the two")

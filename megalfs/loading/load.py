@@ -82,6 +82,10 @@ def tensors(
     with ExitStack() as stack:
         opener, path = Opener(stack, root), _path_of(source, stack, peer, tracker, key, root)
         chosen, _ = _chosen(opener, path, include)
+        # `into=` checks the model's own names instead, since an index may list both of two tied weights.
+        for name in sorted(opener.listed.keys() - {each.name for _, some in chosen for each in some}):
+            text = f"the index lists {name!r}, but {opener.listed[name]} lacks it"
+            raise NotFoundError(text, hint="leave it out with include=, or load into= a model")
         yield from new_tensors(chosen, device)
 
 

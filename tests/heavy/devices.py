@@ -341,6 +341,21 @@ def test_cuda_is_called_only_on_the_queues_own_gpu(monkeypatch):
     assert calls == [1, 1, 1]
 
 
+def test_a_tensor_that_only_the_index_has_is_not_left_out_in_silence():
+    Path("model").mkdir()
+    save_file(tensors := {"w": torch.ones(3)}, "model/a.safetensors")
+    index = '{"weight_map": {"w": "a.safetensors", "tied": "a.safetensors"}}'
+    Path("model/model.safetensors.index.json").write_text(index)
+    megalfs.publish("model")
+    with pytest.raises(megalfs.NotFoundError, match=r"lists 'tied', but a\.safetensors lacks it"):
+        megalfs.load("model")
+    check_equal(megalfs.load("model", include="w"), tensors)
+    check_equal(
+        megalfs.load("model", into=dict.fromkeys(["w", "tied"], torch.zeros(3))),
+        tensors | {"tied": tensors["w"]},
+    )
+
+
 def test_the_index_in_the_cache_of_the_hubs_clients_is_verified_by_its_git_id():
     save_file(tensors := {"w": torch.ones(3)}, "shard")
     shard, index = Path("shard").read_bytes(), b'{"weight_map": {"w": "a.safetensors"}}'
