@@ -127,7 +127,8 @@ class Arbiter:
         known, readers, yours = [], [], list[bytes]()
         for foreign_id in question.unknown:
             if (found := self._oid_of(foreign_id)) is not None:
-                holder = self._holders.get(foreign_id)
+                # A reader stores the alias before it reports that it has finished.
+                holder = self._holders.get(foreign_id) or self._lessees.get(foreign_id)
                 known.append(
                     Known(foreign_id, found, *((holder.host, holder.question.port) if holder else ("", 0)))
                 )
@@ -155,9 +156,15 @@ class Arbiter:
         return foreign_id if is_own_oid else self._aliases.get(foreign_id)
 
     def _lease(self, foreign_id: bytes, member: _Member, *, began_at: float) -> None:
-        """Of two readers, the earlier one gets the lease. A new arbiter may not have heard that one yet."""
+        """Of two readers, the earlier one gets the lease. A new arbiter may not have heard that one yet.
+
+        A member that has begun to read also takes it from one that has only been granted it, or claims it.
+        """
         if (other := self._lessees.get(foreign_id)) is not None:
-            if other.leases[foreign_id] <= began_at + LEAD_S_MIN:
+            is_only_reader = member.question.reading.get(foreign_id) and not other.question.reading.get(
+                foreign_id
+            )
+            if not is_only_reader and other.leases[foreign_id] <= began_at + LEAD_S_MIN:
                 return
             del other.leases[foreign_id]
         self._lessees[foreign_id], member.leases[foreign_id] = member, began_at

@@ -172,6 +172,24 @@ def test_a_listed_oid_is_known_only_while_its_first_member_is_there():
     assert not log
 
 
+@pytest.mark.parametrize("rival", [{"unknown": FILES[:1], "free": 1}, {"reading": {FILES[0]: 0.0}}])
+def test_a_new_arbiter_does_not_stop_a_reader_for_one_that_has_not_begun(rival):
+    arbiter, [file, *_] = Arbiter(Log()), FILES
+    arbiter.answer(Question(member=b"b", **rival), key=b"b", host="b", now=0)
+    assert not arbiter.answer(Question(member=b"a", reading={file: 0.1}), key=b"a", host="a", now=0.2).lost
+    assert arbiter.answer(Question(member=b"b", reading={file: 0.0}), key=b"b", host="b", now=0.3).lost == [
+        file
+    ]
+
+
+def test_a_reader_that_has_just_finished_is_named_as_the_holder():
+    arbiter, [file, *_] = Arbiter(log := Log()), FILES
+    arbiter.answer(Question(member=b"a", reading={file: 1.0}, port=1), key=b"a", host="a", now=0)
+    log[file] = oid_of(file)
+    answer = arbiter.answer(Question(member=b"b", unknown=[file]), key=b"b", host="b", now=0)
+    assert answer.known == [Known(file, oid_of(file), "a", 1)]
+
+
 def test_a_reader_is_awaited_until_the_others_have_its_file():
     arbiter, [file, *_] = Arbiter(Log()), FILES
 
