@@ -39,7 +39,7 @@ def test_pushed_to_a_bucket_and_found_there(new_person: NewPerson, s3: str) -> N
     clone = bob.directory / "clone"
     assert {name: (clone / name).read_bytes() for name in files} == files
     before = received(bob)
-    assert len(data) <= before < len(data) + 10_000
+    assert len(data) <= before < 1.5 * len(data)  # the rest of a lagging range is requested again
     changed = data[:9_000_000] + b"an edit" + data[9_000_000:]
     ann.commit(work, {"a.bin": changed})
     ann.git("push", "-q", "origin", "main", cwd=work)
