@@ -8,6 +8,7 @@ from pathlib import Path
 from helpers_lfs import Person, content, new_person, objects_in, oid_of, received, requires_git_lfs
 from processes import REPOSITORY, free_port
 from s3_server import KEYS, s3
+from warm import PATIENT
 
 __all__ = ["new_person", "s3"]
 
@@ -19,7 +20,7 @@ URL = "s3://models/team"
 def test_pushed_to_a_bucket_and_found_there(new_person: NewPerson, s3: str) -> None:
     """No node is left but the reader's own; the second version costs its changed chunks."""
     ann = new_person("ann", AWS_ENDPOINT_URL=s3, **KEYS).install()
-    bob = new_person("bob", AWS_ENDPOINT_URL=s3).install()
+    bob = new_person("bob", AWS_ENDPOINT_URL=s3, **PATIENT).install()
     # The credentials file of the AWS tools.
     (bob.directory / ".aws").mkdir()
     (bob.directory / ".aws/credentials").write_text(
@@ -39,7 +40,7 @@ def test_pushed_to_a_bucket_and_found_there(new_person: NewPerson, s3: str) -> N
     clone = bob.directory / "clone"
     assert {name: (clone / name).read_bytes() for name in files} == files
     before = received(bob)
-    assert len(data) <= before < 1.5 * len(data)  # the rest of a lagging range is requested again
+    assert len(data) <= before < len(data) + 10_000
     changed = data[:9_000_000] + b"an edit" + data[9_000_000:]
     ann.commit(work, {"a.bin": changed})
     ann.git("push", "-q", "origin", "main", cwd=work)
