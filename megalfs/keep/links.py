@@ -82,7 +82,7 @@ class NameLinks:
         changed, blocked = await asyncio.to_thread(watched, partial(changed_links, links))
         targets = set(filter(None, map(links.get, changed)))
         if gone := await asyncio.to_thread(
-            watched, lambda: [each for each in targets if self._checks.is_unusable(each)]
+            lambda: [each for each in targets if self._checks.is_unusable(each)]
         ):
             for version in gone:
                 self._checks.note_damage(version)

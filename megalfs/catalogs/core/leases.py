@@ -4,8 +4,8 @@ An alias maps a foreign id to an oid. A member asks an arbiter for it, and hears
 a lease: the member reads the file, and reports its oid. Each question carries the member's whole state, so a lost
 message or a new arbiter needs no repair. Two arbiters cost only a second copy.
 
-Without a tracker, members that are still finding each other choose different arbiters. So a member *claims* a new
-lease at all that it knows, and reads only if none of them knows another reader.
+Without a tracker, members that are still finding each other choose different arbiters. So a member first *claims* a
+new lease: it tells every member that it knows. It reads the file only if none of them knows another reader.
 
 A file whose oid is known has a lease too, with that oid as its id. Members that start together would otherwise
 each read the source until they meet. The arbiter stores no such report.
@@ -97,6 +97,10 @@ class _Member(Struct):
     question: Question
     leases: dict[bytes, float]  # when it began to read each
 
+    def has_begun(self, foreign_id: bytes) -> bool:
+        """Whether it reads a file. A claim reports 0 seconds."""
+        return self.question.reading.get(foreign_id, 0.0) > 0
+
 
 class Arbiter:
     """The leases that one node grants. `now` is in seconds."""
@@ -158,12 +162,10 @@ class Arbiter:
     def _lease(self, foreign_id: bytes, member: _Member, *, began_at: float) -> None:
         """Of two readers, the earlier one gets the lease. A new arbiter may not have heard that one yet.
 
-        A member that has begun to read also takes it from one that has only been granted it, or claims it.
+        A reader also wins against a member that has not begun.
         """
         if (other := self._lessees.get(foreign_id)) is not None:
-            is_only_reader = member.question.reading.get(foreign_id) and not other.question.reading.get(
-                foreign_id
-            )
+            is_only_reader = member.has_begun(foreign_id) and not other.has_begun(foreign_id)
             if not is_only_reader and other.leases[foreign_id] <= began_at + LEAD_S_MIN:
                 return
             del other.leases[foreign_id]
@@ -188,7 +190,7 @@ class Arbiter:
 
 
 def uncontested(granted: Answer, answers: Sequence[Answer]) -> Answer:
-    """The arbiter's answer without the leases that the `answers` to their claim contest. The next round asks again."""
+    """Drops the granted leases whose files another member reads, or has read. `answers` are those to the claim."""
     taken = {each for answer in answers for each in (*answer.lost, *(known.id for known in answer.known))}
     return replace(granted, yours=[each for each in granted.yours if each not in taken])
 
